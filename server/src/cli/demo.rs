@@ -27,7 +27,7 @@ use super::certs::{self, CertsError};
 use crate::member::net::Connector;
 use crate::server::StopSignals;
 use crate::text::shell_word;
-use crate::tools::backup::archive::Archive;
+use crate::tools::backup::archive::{Archive, Reader};
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::Location;
 use crate::tools::client::{Credentials, DialOptions, Login};
@@ -409,7 +409,7 @@ impl Drop for Demo {
 async fn is_restorable(archive: PathBuf) -> bool {
     let location = Location::File(archive);
     let Some(archive) = Archive::find(&location, Keyring::default()).await else { return false };
-    archive.intact_catalog().await.is_ok_and(|catalog| !catalog.ranges().is_empty())
+    Reader::list_intact(&archive).await.is_ok_and(|reader| !reader.outline().ranges().is_empty())
 }
 
 /// Writes the files of `quorate certs`, and returns the settings of their client.

@@ -9,17 +9,17 @@ use serde_json::{Value, json};
 
 use super::progress::Progress;
 use super::report::add_warning;
-use super::resume::SourcePoint;
 use super::{CommandError, keyring, say, say_restored, warn};
 use crate::cli::discovery::find_members;
 use crate::config::{self, Config};
 use crate::server::setup;
 use crate::storage::bulk_fs::BulkFs;
 use crate::tools::backup::archive::{
-    Archive, ArchiveError, Catalog, MERGE_AGE_MS, Point, Range, Report, Span, Target, TimelineId,
-    random, time_text,
+    self, Archive, ArchiveError, Expiry, MERGE_AGE_MS, Outline, Point, Range, Reader, Report, Span,
+    Target, TimelineId, random, time_text,
 };
 use crate::tools::backup::location::{Location, LocationError};
+use crate::tools::backup::resume::SourcePoint;
 use crate::tools::backup::{RestoreTerms, Restored};
 
 const TO_TIME: &str = "to-time";
@@ -88,29 +88,30 @@ pub(super) async fn status(archive: &Archive, format: &str) -> Result<(), Comman
         let reason = ArchiveError::Refused("--write-out must be simple, table or json".to_owned());
         return Err(failed("show", archive)(reason));
     }
-    let catalog = archive.intact_catalog().await.map_err(failed("read", archive))?;
-    say(&if format == "json" { status_json(&catalog).to_string() } else { status_text(&catalog) })
+    let reader = Reader::list_intact(archive).await.map_err(failed("read", archive))?;
+    let outline = reader.outline();
+    say(&if format == "json" { status_json(&outline).to_string() } else { status_text(&outline) })
 }
 
-fn status_json(catalog: &Catalog) -> Value {
-    let ranges = catalog.ranges();
+fn status_json(outline: &Outline) -> Value {
+    let ranges = outline.ranges();
     let gap = |(span, reason): (Span, &str)| json!({"from_time": time_text(span.from_ms), "to_time": time_text(span.to_ms), "reason": reason});
-    let missing = catalog.missing().into_iter().map(|(id, revisions)| {
+    let missing = outline.missing().into_iter().map(|(id, revisions)| {
         json!({"timeline": id.to_string(), "from_revision": revisions.start(), "to_revision": revisions.end()})
     });
     json!({
         "ranges": ranges.iter().map(Range::json).collect::<Value>(),
         "gaps": gaps(&ranges).into_iter().map(gap).collect::<Value>(),
         "missing": missing.collect::<Value>(),
-        "corrupt": catalog.corrupt(),
-        "unrestorable": catalog.unrestorable(),
-        "without_quorum": catalog.stale().iter().map(Range::json).collect::<Value>(),
-        "disputed": catalog.disputed().iter().map(Range::json).collect::<Value>(),
+        "corrupt": outline.corrupt,
+        "unrestorable": outline.unrestorable(),
+        "without_quorum": outline.without_quorum.iter().map(Range::json).collect::<Value>(),
+        "disputed": outline.disputed().iter().map(Range::json).collect::<Value>(),
     })
 }
 
-fn status_text(catalog: &Catalog) -> String {
-    let ranges = catalog.ranges();
+fn status_text(outline: &Outline) -> String {
+    let ranges = outline.ranges();
     let line = |[timeline, from, to, from_time, to_time]: [String; 5]| {
         format!("{timeline:16}  {from:>13}  {to:>13}  {from_time:24}  {to_time}")
     };
@@ -127,16 +128,18 @@ fn status_text(catalog: &Catalog) -> String {
     lines.extend(gaps(&ranges).into_iter().map(|(span, reason)| {
         format!("Gap from {} to {}: {reason}", time_text(span.from_ms), time_text(span.to_ms))
     }));
-    lines.extend(catalog.missing().into_iter().map(|(id, revisions)| {
+    lines.extend(outline.missing().into_iter().map(|(id, revisions)| {
         format!("Missing in timeline {id}: revisions {} to {}", revisions.start(), revisions.end())
     }));
-    lines.extend(catalog.stale().iter().map(|Range { timeline, to_revision, span, .. }| {
-        let (id, time) = (timeline.id, time_text(span.to_ms));
-        format!("Saved without a quorum at {time}: revision {to_revision} in timeline {id}")
-    }));
-    lines.extend(catalog.corrupt().iter().map(|name| format!("Corrupt: {name}")));
-    lines.extend(catalog.unrestorable().iter().map(|reason| format!("Not restorable: {reason}")));
-    lines.extend(catalog.disputed().iter().map(|range| {
+    lines.extend(outline.without_quorum.iter().map(
+        |Range { timeline, to_revision, span, .. }| {
+            let (id, time) = (timeline.id, time_text(span.to_ms));
+            format!("Saved without a quorum at {time}: revision {to_revision} in timeline {id}")
+        },
+    ));
+    lines.extend(outline.corrupt.iter().map(|name| format!("Corrupt: {name}")));
+    lines.extend(outline.unrestorable().iter().map(|reason| format!("Not restorable: {reason}")));
+    lines.extend(outline.disputed().iter().map(|range| {
         let Range { timeline, from_revision, to_revision, span } = range;
         format!(
             "Disputed in timeline {}: times from {} to {}, because the clock was set back; revisions \
@@ -169,7 +172,7 @@ fn gaps(ranges: &[Range]) -> Vec<(Span, &'static str)> {
 }
 
 pub(super) async fn verify(archive: &Archive) -> Result<(), CommandError> {
-    let findings = archive.verify(&mut Progress::counter("Checked")).await;
+    let findings = archive::verify(archive, &mut Progress::counter("Checked")).await;
     let findings = findings.map_err(failed("read", archive))?;
     findings.defects.iter().try_for_each(|defect| say(defect))?;
     if let Some(reason) = &findings.unrecorded {
@@ -206,16 +209,14 @@ pub(super) async fn restore(
         (None, Some(revision)) => Target::Revision(*revision),
         (None, None) => Target::Newest,
     };
-    let failed = || failed("restore from", archive);
     let timeline = args.get_one(TIMELINE).copied();
-    let catalog = archive.catalog_for(target, timeline).await.map_err(failed())?;
-    let point = archive.locate(&catalog, target, timeline).await;
-    let point = point.map_err(failed())?;
+    let point =
+        Point::find(archive, target, timeline).await.map_err(failed("restore from", archive))?;
     find_members(config).await?;
     let restored = restore_point(archive, &point, config, super::terms(args)).await?;
     say_restored(restored, &config.member.data_dir)?;
     let revision = point.revision;
-    let timeline = point.timeline();
+    let timeline = point.timeline;
     say(&format!("Restore any other member with --to-revision {revision} --timeline {timeline}"))?;
     Ok((restored, SourcePoint { cluster: point.cluster(), revision }))
 }
@@ -236,7 +237,7 @@ pub(super) async fn restore_point(
         // A closed stdout fails the last lines anyway.
         noted: |note| drop(say(note)),
     };
-    archive.restore(point, setup, terms, report).await.map_err(failed("restore from", archive))
+    point.restore(setup, terms, report).await.map_err(failed("restore from", archive))
 }
 
 pub(super) async fn delete(
@@ -246,36 +247,36 @@ pub(super) async fn delete(
 ) -> Result<(), CommandError> {
     let failed = || failed("delete from", archive);
     let relative = archive.relative(snapshot).map_err(failed())?;
-    let expiry = archive.expire(&relative, random()).await.map_err(failed())?;
-    for (position, text) in expiry.warnings.iter().enumerate() {
+    let expiry = Expiry::prepare(archive, &relative, random()).await.map_err(failed())?;
+    for (text, older) in expiry.warnings() {
         warn(text);
-        report.warnings.push(match expiry.older.get(&position) {
+        report.warnings.push(match older {
             Some(older) => Warning::history_stays(older, text),
             None => Warning::new(WarningKind::Other, text),
         });
     }
     // A repeated deletion also ends here, so this is no warning for `--result`.
-    if !expiry.has_link() && expiry.warnings.is_empty() {
+    if !expiry.has_link() && expiry.warnings().len() == 0 {
         warn(&format!("no history expires, because {snapshot} does not exist; check its name"));
     }
     match snapshot.delete().await {
         Err(LocationError::File { error, .. }) if error.kind() == ErrorKind::NotFound => {}
         deleted => deleted?,
     }
-    let deleted = archive.delete(&expiry).await.map_err(failed())?;
+    let deleted = expiry.delete().await.map_err(failed())?;
     let (bases, chunks) = (deleted.bases, deleted.chunks);
     say(&format!("Deleted {snapshot}\nDeleted {bases} bases and {chunks} chunks in {archive}"))
 }
 
 pub(super) async fn merge(archive: &Archive, args: &ArgMatches) -> Result<(), CommandError> {
     let age_ms = args.get_one("older-than").copied().unwrap_or(MERGE_AGE_MS);
-    let merged = archive.merge(age_ms).await.map_err(failed("merge", archive))?;
+    let merged = archive::merge(archive, age_ms).await.map_err(failed("merge", archive))?;
     merged.defects.iter().for_each(|defect| warn(defect));
     say(&format!("Replaced {} chunks by {} in {archive}", merged.deleted, merged.added))
 }
 
 pub(super) async fn merge_after_save(archive: &Archive, report: &mut jobs::Report) {
-    let warnings = match archive.merge(MERGE_AGE_MS).await {
+    let warnings = match archive::merge(archive, MERGE_AGE_MS).await {
         Ok(merged) => merged.defects,
         Err(error) => vec![format!("cannot merge the old chunks of {archive}: {error}")],
     };

@@ -13,7 +13,7 @@ use super::bursts::{self, Collector};
 use super::{CommandError, archive, failed, flag, warn};
 use crate::config::time_ms;
 use crate::tools::backup::archive::{
-    Archive, ArchiveError, Filter, Listed, Span, TimelineId, time_text,
+    Archive, ArchiveError, Filter, Listed, Span, TimelineId, history, time_text,
 };
 use crate::tools::manifest::{self, Secrets};
 
@@ -109,8 +109,8 @@ pub(super) async fn run(archive: &Archive, args: &ArgMatches) -> Result<(), Comm
         }
         written.is_ok()
     };
-    let defects = archive.history(&filter, &mut take).await;
-    let defects = defects.map_err(archive::failed("list", archive))?;
+    let omissions = history(archive, &filter, &mut take).await;
+    let omissions = omissions.map_err(archive::failed("list", archive))?;
     let found = collector.finish();
     let finished = match lists_bursts {
         true => bursts::list(&mut output.out, found, is_json),
@@ -122,8 +122,8 @@ pub(super) async fn run(archive: &Archive, args: &ArgMatches) -> Result<(), Comm
         written => written.map_err(failed("write to standard output"))?,
     }
 
-    defects.iter().for_each(|defect| warn(defect));
-    if defects.is_empty() {
+    omissions.branches.iter().chain(&omissions.defects).for_each(|text| warn(text));
+    if omissions.defects.is_empty() {
         return Ok(());
     }
     let reason = "the list lacks revisions; `quorate snapshot verify` names the defects";

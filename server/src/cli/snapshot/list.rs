@@ -5,8 +5,8 @@ use quorate_proto::targets::{ListedBackup, Listing, Newest};
 
 use super::{CommandError, place, say, warn};
 use crate::text::escaped;
-use crate::tools::backup::archive::time_text;
-use crate::tools::backup::location::Location;
+use crate::tools::backup::archive::{ArchiveError, time_text};
+use crate::tools::backup::location::{Folder, Location};
 use crate::tools::backup::survey::{Backup, Choice, Lineage, Survey};
 
 pub(super) fn command() -> Command {
@@ -22,13 +22,14 @@ pub(super) fn target_arg() -> Arg {
     place("A directory, or a URL like s3://bucket/prefix").value_name("TARGET")
 }
 
-pub(super) async fn survey(target: &Location) -> Result<Survey, CommandError> {
+pub(super) fn listing_failed(target: &Location) -> impl FnOnce(ArchiveError) -> CommandError {
     let action = format!("list the backups in {target}");
-    Survey::of(target).await.map_err(|error| CommandError::Archive { action, error })
+    |error| CommandError::Archive { action, error }
 }
 
 pub(super) async fn run(target: &Location, args: &ArgMatches) -> Result<(), CommandError> {
-    let survey = survey(target).await?;
+    let listed = async { Survey::of(&Folder::open_target(target)?).await };
+    let survey = listed.await.map_err(listing_failed(target))?;
     let listing = listing(&survey);
     if args.get_one::<String>("write-out").is_some_and(|format| format == "json") {
         return say(&serde_json::json!(listing).to_string());

@@ -1,7 +1,7 @@
 //! `quorate snapshot resume`: creates the first member of a cluster from the newest state in its target.
 //!
-//! The operator runs this command for a new cluster. It starts empty only if a complete listing has no candidate.
-//! After any doubt or failure it creates nothing, and never falls back to an older backup.
+//! The operator runs this command for a new cluster. After any doubt or failure it creates nothing.
+//! [`crate::tools::backup::resume`] makes each decision.
 //!
 //! While the cluster lives, `--dry-run` makes the same choice and reads the same objects. Both `--dry-run` and `--ask`
 //! are flags, and no variables: an older image must exit at them, instead of starting a cluster.
@@ -9,7 +9,6 @@
 //! An ordinary `restore` of the operator also leaves an intent here, so that a later `resume` can order the clusters.
 //! `save` and `follow` add the other changes of the cluster ID.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use quorate_proto::targets::{
     EMPTY_CHOICE, LINEAGE_VARIABLE, REPLACES_VARIABLE, RESTORED_REVISIONS,
 };
 
-use super::list::{survey, target_arg};
+use super::list::{listing_failed, target_arg};
 use super::{
     CommandError, archive, failed, flag, keyring, owner, restore_snapshot, say, say_restored,
     verify, warn,
@@ -33,9 +32,8 @@ use crate::storage::bulk_fs::BulkFs;
 use crate::text::escaped;
 use crate::tools::backup::archive::{Archive, ArchiveError, Point, time_text};
 use crate::tools::backup::location::{Folder, Location};
-use crate::tools::backup::survey::{
-    self, Backup, Choice, Doubt, Intent, Lineage, Successions, Survey,
-};
+use crate::tools::backup::resume::{NamedRestore, Question, Search, SourcePoint};
+use crate::tools::backup::survey::{self, Backup, Doubt, Lineage, Successions};
 use crate::tools::backup::{RestoreTerms, Restored, check_empty, restore_nothing};
 
 /// A living archiver stores a chunk at least every 10 s. Silence proves nothing: a fork shows at the next `resume`.
@@ -72,8 +70,7 @@ pub(super) async fn run(
     report: &mut Report,
 ) -> Result<(), CommandError> {
     let config = config_of_stopped_member(args)?;
-    let search = Search::new(target, args)?;
-    let owner = &search.owner;
+    let owner = &required_owner()?;
     if config.cluster.members.len() != 1 {
         return Err(refusal(
             "--initial-cluster must have one member; the others join it".to_owned(),
@@ -83,34 +80,23 @@ pub(super) async fn run(
     check_empty(&setup)?;
 
     // Choose the source.
-    Folder::open_target(target)?.create()?;
+    let folder = Folder::open_target(target)?;
+    folder.create()?;
     let chosen = args.get_one::<String>("choose");
-    let survey = match chosen {
-        Some(_) => survey(target).await?,
-        None => search.quiet_survey(report).await?,
+    let search = match chosen {
+        Some(_) => Search::once(&folder, owner).await,
+        None => Search::until_quiet(&folder, owner, None, watch).await,
     };
-    let lineage = Lineage::of(&survey, owner);
+    let search = search.map_err(listing_failed(target))?;
     let source = match chosen {
-        Some(id) => find(&lineage, id, target)?,
-        None => search.newest(&survey, report).await?,
+        Some(id) => find(&search, id, target)?,
+        None => newest(&search, target, args, report).await?,
     };
-
-    // The intent is stored before a member can serve. So the next start is above this one, also without any backup.
-    let min_revision =
-        lineage.highest_revision().map_or(1, |it| it + i64::from(RESTORED_REVISIONS));
-    let mut intent = Intent {
-        owner: owner.clone(),
-        cluster: config.cluster.cluster_id,
-        source: source.map(Backup::id),
-        source_revision: source.and_then(|backup| Some(backup.newest()?.revision)),
-        start_revision: min_revision,
-        replaces: None,
-        replaced_ms: None,
-        leaves: lineage.ends(),
-    };
-    survey::record(target, &intent).await?;
+    let cluster = config.cluster.cluster_id;
+    let mut intent = search.record_start(cluster, source, RESTORED_REVISIONS.into()).await?;
 
     // Create the member.
+    let min_revision = intent.start_revision;
     let terms =
         RestoreTerms { min_revision, refuses_auth: super::refuses_auth(), bump_revision: 0 };
     let restored = match source {
@@ -125,8 +111,8 @@ pub(super) async fn run(
             let source = Source { target, backup, is_chosen: chosen.is_some() };
             let terms = RestoreTerms { bump_revision: RESTORED_REVISIONS.into(), ..terms };
             let restored = source.restore(&config, terms, args).await;
-            let (restored, state) =
-                restored.inspect_err(|_| offer(&alternatives(&lineage, backup), report))?;
+            let (restored, state) = restored
+                .inspect_err(|_| offer(&alternatives(&search.lineage(), backup), report))?;
             report.states = vec![state];
             restored
         }
@@ -134,7 +120,7 @@ pub(super) async fn run(
     if restored.revision > intent.start_revision {
         // Only the restore has shown the revision of a snapshot without a manifest.
         intent.start_revision = restored.revision;
-        survey::record(target, &intent).await.unwrap_or_else(|error| warn(&error.to_string()));
+        survey::record(&folder, &intent).await.unwrap_or_else(|error| warn(&error.to_string()));
     }
     report.source = intent.source;
     report.revision = Some(restored.revision);
@@ -147,19 +133,22 @@ pub(super) async fn dry_run(
     args: &ArgMatches,
     report: &mut Report,
 ) -> Result<(), CommandError> {
-    let search = Search::new(target, args)?;
-    let survey = match target {
-        // A start would create the directory.
-        Location::File(path) if path.try_exists().is_ok_and(|exists| !exists) => Survey::default(),
-        _ => search.quiet_survey(report).await?,
+    let owner = &required_owner()?;
+    let folder = Folder::open_target(target)?;
+    let lost = args.get_one::<u64>(DRY_RUN).copied();
+    let search = match target {
+        Location::File(path) if path.try_exists().is_ok_and(|exists| !exists) => {
+            Search::in_empty(&folder, owner)
+        }
+        _ => Search::until_quiet(&folder, owner, lost, watch)
+            .await
+            .map_err(listing_failed(target))?,
     };
-    let own = Lineage::of(&survey, &search.owner).own();
-    report.findings.other_clusters = other_clusters(own, args.get_one::<u64>(DRY_RUN).copied());
-    let Some(backup) = search.newest(&survey, report).await? else {
+    report.findings.other_clusters = other_clusters(search.lineage().own(), lost);
+    let Some(backup) = newest(&search, target, args, report).await? else {
         report.keys = Some(0);
         return say(&format!(
-            "Would start without keys, because {target} has no backup of {}",
-            search.owner
+            "Would start without keys, because {target} has no backup of {owner}"
         ));
     };
     let state = Source { target, backup, is_chosen: false }.read(args).await?;
@@ -193,120 +182,62 @@ fn other_clusters(mut backups: Vec<&Backup>, running: Option<u64>) -> Vec<OtherC
     clusters
 }
 
-/// The search for the newest state of an owner, which a start and its dry run share.
-struct Search<'a> {
-    target: &'a Location,
-    owner: String,
-    args: &'a ArgMatches,
+fn required_owner() -> Result<String, CommandError> {
+    owner()?.ok_or_else(|| refusal(format!("set {OWNER_VARIABLE} to NAMESPACE/NAME")))
 }
 
-impl<'a> Search<'a> {
-    fn new(target: &'a Location, args: &'a ArgMatches) -> Result<Self, CommandError> {
-        let owner =
-            owner()?.ok_or_else(|| refusal(format!("set {OWNER_VARIABLE} to NAMESPACE/NAME")))?;
-        Ok(Self { target, owner, args })
-    }
+async fn watch() {
+    // A closed stdout fails the last lines anyway.
+    let _ =
+        say(&format!("Watching for {} s whether an archive still grows", GROWTH_TIME.as_secs()));
+    tokio::time::sleep(GROWTH_TIME).await;
+}
 
-    /// Lists the target. If the owner has an archive, lists it again after a pause, and refuses lasting growth.
-    ///
-    /// A dry run ignores the growth of its own cluster, which would end with the loss. Any other cluster would go on.
-    async fn quiet_survey(&self, report: &mut Report) -> Result<Survey, CommandError> {
-        let lost = self.args.get_one::<u64>(DRY_RUN);
-        let is_watched = |backup: &&Backup| lost.is_none_or(|id| backup.cluster != Some(*id));
-        let mut earlier = survey(self.target).await?;
-        let own = Lineage::of(&earlier, &self.owner).own();
-        if own.into_iter().filter(is_watched).all(|backup| backup.timeline.is_none()) {
-            return Ok(earlier);
-        }
-        let mut has_grown = false;
-        loop {
-            say(&format!(
-                "Watching for {} s whether an archive still grows",
-                GROWTH_TIME.as_secs()
-            ))?;
-            tokio::time::sleep(GROWTH_TIME).await;
-            let later = survey(self.target).await?;
-            let mut grown =
-                Lineage::of(&later, &self.owner).grown_since(&Lineage::of(&earlier, &self.owner));
-            grown.retain(is_watched);
-            if grown.is_empty() {
-                return Ok(later);
-            }
-            // The first growth may be the last upload of a lost cluster.
-            if has_grown {
-                report.is_growing = true;
-                return Err(self.in_doubt(&Doubt::Growing.to_string(), grown, report).await);
-            }
-            has_grown = true;
-            earlier = later;
-        }
-    }
+/// Returns the backup with the newest state, or `None` for an empty start. Reports the candidates of a doubt.
+async fn newest<'a>(
+    search: &'a Search<'_>,
+    target: &Location,
+    args: &ArgMatches,
+    report: &mut Report,
+) -> Result<Option<&'a Backup>, CommandError> {
+    let Question { doubt, mut reason, mut candidates } = match search.newest(args.get_flag(ASK)) {
+        Ok(backup) => return Ok(backup),
+        Err(question) => question,
+    };
+    report.is_growing = doubt == Doubt::Growing;
+    candidates.sort_by_key(|backup| std::cmp::Reverse(backup.to_ms));
+    offer(&candidates, report);
+    candidates.truncate(NAMED_MAX);
 
-    /// Returns the backup with the newest state, or `None` for an empty start.
-    async fn newest<'s>(
-        &self,
-        survey: &'s Survey,
-        report: &mut Report,
-    ) -> Result<Option<&'s Backup>, CommandError> {
-        let asks = self.args.get_flag(ASK);
-        let lineage = Lineage::of(survey, &self.owner);
-        let (doubt, candidates) = match lineage.choose() {
-            Choice::Nothing if asks => (Doubt::SeenAlive, Vec::new()),
-            Choice::Newest(backup) if asks => (Doubt::SeenAlive, vec![backup]),
-            Choice::Nothing => return Ok(None),
-            Choice::Newest(backup) => return Ok(Some(backup)),
-            Choice::Doubt(doubt, candidates) => (doubt, candidates),
-        };
-
-        let mut reasons = vec![doubt.to_string()];
-        reasons.extend(lineage.obstacles.iter().chain(survey.gaps.refusals.last()).cloned());
-        Err(self.in_doubt(&reasons.join(": "), candidates, report).await)
-    }
-
-    async fn in_doubt(
-        &self,
-        reason: &str,
-        mut candidates: Vec<&Backup>,
-        report: &mut Report,
-    ) -> CommandError {
-        candidates.sort_by_key(|backup| std::cmp::Reverse(backup.to_ms));
-        offer(&candidates, report);
-        candidates.truncate(NAMED_MAX);
-        // Counting needs a download. A standby has one candidate for months, and a dry run offers no choice.
-        if candidates.len() > 1 && !self.args.contains_id(DRY_RUN) {
-            self.count(&candidates, &mut report.states).await;
-        }
-        let named: Vec<String> = candidates.into_iter().map(describe).collect();
-        let reason = match named.is_empty() {
-            true => reason.to_owned(),
-            false => format!("{reason}; candidates: {}", named.join(", ")),
-        };
-        CommandError::Doubt { target: self.target.to_string(), reason }
-    }
-
-    /// Adds the keys that no manifest names. A candidate that is slow or unreadable stays on offer without them.
-    async fn count(&self, candidates: &[&Backup], states: &mut [SavedState]) {
-        for (backup, state) in candidates.iter().zip(states).filter(|(_, it)| it.keys.is_none()) {
-            let source = Source { target: self.target, backup, is_chosen: true };
-            if let Ok(Ok(read)) = tokio::time::timeout(COUNT_TIME_MAX, source.read(self.args)).await
-            {
+    // Counting needs a download. A standby has one candidate for months, and a dry run offers no choice.
+    if candidates.len() > 1 && !args.contains_id(DRY_RUN) {
+        let uncounted =
+            candidates.iter().zip(&mut report.states).filter(|(_, state)| state.keys.is_none());
+        for (backup, state) in uncounted {
+            // A candidate that is slow or unreadable stays on offer without its number of keys.
+            let source = Source { target, backup, is_chosen: true };
+            if let Ok(Ok(read)) = tokio::time::timeout(COUNT_TIME_MAX, source.read(args)).await {
                 *state = read;
             }
         }
     }
+    if !candidates.is_empty() {
+        let named: Vec<String> = candidates.into_iter().map(describe).collect();
+        reason = format!("{reason}; candidates: {}", named.join(", "));
+    }
+    Err(CommandError::Doubt { target: target.to_string(), reason })
 }
 
 /// Returns the backup that a person has chosen, or `None` for an empty start.
 fn find<'a>(
-    lineage: &Lineage<'a>,
+    search: &'a Search<'_>,
     id: &str,
     target: &Location,
 ) -> Result<Option<&'a Backup>, CommandError> {
     if id == EMPTY_CHOICE {
         return Ok(None);
     }
-    let found = lineage.eligible().find(|backup| backup.id() == id);
-    found.map(Some).ok_or_else(|| {
+    search.find(id).map(Some).ok_or_else(|| {
         refusal(format!(
             "{target} has no backup {id:?} of this cluster; `quorate snapshot list` shows them"
         ))
@@ -335,7 +266,7 @@ impl Source<'_> {
         terms: RestoreTerms,
         args: &ArgMatches,
     ) -> Result<(Restored, SavedState), CommandError> {
-        let Some(cluster) = self.backup.timeline.and(self.backup.cluster) else {
+        let Some(cluster) = self.backup.archived_cluster() else {
             let restored =
                 restore_snapshot(&self.place(), &keyring(args)?, config, terms, true).await?;
             return Ok((restored, state_of(self.backup)));
@@ -348,7 +279,7 @@ impl Source<'_> {
 
     /// Reads and decrypts every row that [`Self::restore`] would write.
     async fn read(&self, args: &ArgMatches) -> Result<SavedState, CommandError> {
-        let Some(cluster) = self.backup.timeline.and(self.backup.cluster) else {
+        let Some(cluster) = self.backup.archived_cluster() else {
             let summary = verify(&self.place(), &keyring(args)?).await?;
             let mut state = state_of(self.backup);
             state.revision.get_or_insert(summary.revision);
@@ -372,14 +303,11 @@ impl Source<'_> {
         work: impl AsyncFnOnce(&Archive, &Point<'_>) -> Result<T, CommandError>,
     ) -> Result<(T, SavedState), CommandError> {
         let archive = archive::at(&self.place(), args)?;
-        let failed = || archive::failed("restore from", &archive);
-        let mut catalog = archive.catalog().await.map_err(failed())?;
-        catalog.retain_cluster(cluster);
-        let (point, warning) = match archive.point_to_resume(&catalog, self.is_chosen).await {
+        let (point, warning) = match Point::to_resume(&archive, cluster, self.is_chosen).await {
             Err(ArchiveError::Doubt(reason)) => {
                 return Err(CommandError::Doubt { target: archive.to_string(), reason });
             }
-            found => found.map_err(failed())?,
+            found => found.map_err(archive::failed("restore from", &archive))?,
         };
         warning.iter().for_each(|text| warn(&format!("{archive}: {text}")));
         let mut state = state_of(self.backup);
@@ -393,7 +321,7 @@ async fn count_keys(archive: &Archive, point: &Point<'_>) -> Result<u64, Command
     let mut keys = 0;
     // An empty row marks only a revision.
     let count = |row: Row| keys += u64::from(!row.key.is_tombstone() && !row.stored.is_empty());
-    archive.replay(point, count).await.map_err(archive::failed("restore from", archive))?;
+    point.replay(count).await.map_err(archive::failed("restore from", archive))?;
     Ok(keys)
 }
 
@@ -402,13 +330,6 @@ pub(super) struct Successor {
     owner: String,
     /// The ID that a restore in place replaces.
     replaces: Option<u64>,
-}
-
-/// A restored state of an archive.
-#[derive(Clone, Copy)]
-pub(super) struct SourcePoint {
-    pub(super) cluster: u64,
-    pub(super) revision: i64,
 }
 
 /// A restore that has created its member.
@@ -449,21 +370,13 @@ impl Successor {
         report: &mut Report,
     ) -> Result<(), CommandError> {
         let Some((target, name)) = restore.place.split() else { return Ok(()) };
-        let survey = survey(&target).await?;
-        let lineage = Lineage::of(&survey, &self.owner);
-        let is_source = |backup: &&Backup| {
-            backup.name == name && restore.point.is_none_or(|it| Some(it.cluster) == backup.cluster)
-        };
-        let source = survey.backups.iter().find(is_source);
-        let cluster = restore.point.map(|it| it.cluster).or_else(|| source?.cluster);
-        let revision = restore.point.map(|it| it.revision).or_else(|| Some(source?.end?.revision));
-
-        // A restore in place is a person's decision about its cluster. A `bootstrap` may be an old line in Git.
-        let find_newer =
-            || lineage.passed_over(source.unwrap_or(&Backup::default()), revision.unwrap_or(0));
-        let leaves = if let Some(replaced) = self.replaces {
-            lineage.ends_behind(&[replaced].into_iter().chain(cluster).collect::<BTreeSet<_>>())
-        } else if let Some(newer) = find_newer().first() {
+        let folder = Folder::open_target(&target)?;
+        let search = Search::once(&folder, &self.owner).await.map_err(listing_failed(&target))?;
+        let Restore { point, cluster, start_revision, .. } = *restore;
+        let named =
+            NamedRestore { name: &name, point, cluster, start_revision, replaces: self.replaces };
+        let (intent, newer) = search.intent_of(&named);
+        if let Some(newer) = newer {
             let text = format!(
                 "{target} has a backup of {} that may be newer: {}",
                 self.owner,
@@ -473,21 +386,8 @@ impl Successor {
             let mut warning = Warning::new(WarningKind::NewerBackup, text);
             warning.snapshot = Some(newer.id());
             report.warnings.push(warning);
-            Default::default()
-        } else {
-            lineage.ends()
-        };
-        let intent = Intent {
-            owner: self.owner.clone(),
-            cluster: restore.cluster,
-            source: Some(source.map_or(name, Backup::id)),
-            source_revision: revision,
-            start_revision: restore.start_revision,
-            replaces: self.replaces,
-            replaced_ms: None,
-            leaves,
-        };
-        Ok(survey::record(&target, &intent).await?)
+        }
+        Ok(survey::record(&folder, &intent).await?)
     }
 }
 

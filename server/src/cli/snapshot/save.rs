@@ -21,12 +21,13 @@ use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
 use crate::text::size;
 use crate::tools::backup::archive::{
-    Archive, ArchiveError, BaseName, Identity, Link, Seen, TimelineId, random, time_text,
+    Archive, ArchiveError, BaseName, Identity, Link, Seen, TimelineId, list_for_save, random,
+    time_text,
 };
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::{LocalFile, Location, Manifest, Provenance, Summary};
+use crate::tools::backup::newest::Position;
 use crate::tools::backup::salvage;
-use crate::tools::backup::survey::Position;
 use crate::tools::rehearsal::bump_hashes;
 
 /// A snapshot has all values and password hashes, so only its owner may read it, as in etcd.
@@ -159,7 +160,7 @@ async fn save(
 ) -> Result<(), CommandError> {
     // The snapshot ranks above all that the archive has before the snapshot begins.
     let seen = match archive {
-        Some(archive) => match archive.seen().await {
+        Some(archive) => match list_for_save(archive).await {
             Err(error @ ArchiveError::Encryption(_)) => {
                 return Err(archive::failed("use", archive)(error));
             }

@@ -12,7 +12,7 @@ use super::plan::{Change, Obstacle, Plan};
 use super::replacement::{Held, Outcome};
 use super::source::{Source, TIME_NEEDS_ARCHIVE};
 use super::{Backup, Cluster, Selection, UndoError};
-use crate::tools::backup::archive::{Catalog, Stretch, Target};
+use crate::tools::backup::archive::{Point, Stretch, Target};
 use crate::tools::client::FailoverClient;
 
 pub(crate) struct RevertRequest<'a> {
@@ -51,8 +51,7 @@ impl Revert {
     ) -> Result<Self, E> {
         let (probe_key, _) = request.selection.span();
         let cluster = Cluster::open(client, &probe_key).await.map_err(UndoError::from)?;
-        let mut catalog = None;
-        let (source, to_revision) = locate(cluster, request, &mut catalog).await?;
+        let (source, to_revision) = locate(cluster, request).await?;
         let from_revision =
             if request.from_revision == 0 { cluster.revision } else { request.from_revision };
         let revisions = [from_revision, to_revision];
@@ -116,21 +115,19 @@ impl Revert {
     }
 }
 
-/// Returns the source, and its revision for the request's target. `catalog` holds the listing of an archive.
+/// Returns the source, and its revision for the request's target.
 async fn locate<'a>(
     cluster: Cluster<'a>,
     request: &'a RevertRequest<'_>,
-    catalog: &'a mut Option<Catalog>,
 ) -> Result<(Source<'a>, i64), UndoError> {
     match (&request.backup, request.target) {
         (
             Some(Backup::Archive(archive, timeline)),
             target @ (Target::Revision(_) | Target::Time(_)),
         ) => {
-            let catalog = catalog.insert(archive.catalog_for(target, *timeline).await?);
-            let point = archive.locate(catalog, target, *timeline).await?;
+            let point = Point::find(archive, target, *timeline).await?;
             let revision = point.revision;
-            Ok((Source::Archive(Stretch::new(archive, point)), revision))
+            Ok((Source::Archive(Stretch::new(point)), revision))
         }
         (_, Target::Time(_)) => Err(UndoError::Refused(TIME_NEEDS_ARCHIVE.to_owned())),
         (Some(Backup::Snapshot(snapshot)), target) => {

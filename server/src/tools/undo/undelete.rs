@@ -24,7 +24,7 @@ use super::survey::{Survey, unretained_volumes};
 use super::window::{self, Window};
 use super::{Backup, Cluster, Selection, UndoError, accident, facts, guess, remember};
 use crate::text::{self, counted};
-use crate::tools::backup::archive::Catalog;
+use crate::tools::backup::archive::Reader;
 use crate::tools::client::FailoverClient;
 
 pub(crate) struct UndeleteRequest {
@@ -88,13 +88,13 @@ pub(crate) async fn plan_undelete(
     // Choose the old versions.
     let (probe_key, _) = request.selection.span();
     let cluster = Cluster::open(client, &probe_key).await?;
-    let catalog = match &request.backup {
-        Some(Backup::Archive(archive, _)) => Some(archive.catalog().await?),
+    let reader = match &request.backup {
+        Some(Backup::Archive(archive, _)) => Some(Reader::list(archive).await?),
         _ => None,
     };
-    let sources = window::sources(cluster, request.backup.as_ref(), catalog.as_ref()).await?;
+    let sources = window::sources(cluster, request.backup.as_ref(), reader.as_ref()).await?;
     let chosen = match request.window {
-        Some(window) => choose_window(cluster, sources, catalog.as_ref(), request, window).await,
+        Some(window) => choose_window(cluster, sources, reader.as_ref(), request, window).await,
         None => choose_deletion(cluster, sources, request).await,
     };
     let Chosen { mut facts, survey, accident, first_revision, last_revision, is_cut_off, notes } =
@@ -192,13 +192,13 @@ async fn with_volume_advice(
 async fn choose_window<'a>(
     cluster: Cluster<'a>,
     sources: Vec<Source<'a>>,
-    catalog: Option<&Catalog>,
+    reader: Option<&Reader<'_>>,
     request: &'a UndeleteRequest,
     window: Window,
 ) -> Result<Chosen<'a>, UndoError> {
     let UndeleteRequest { selection, root, backup, .. } = request;
     let mut notes = sources[0].notes(cluster);
-    let revisions = window.resolve(backup.as_ref(), catalog, &mut notes).await?;
+    let revisions = window.resolve(backup.as_ref(), reader, &mut notes).await?;
     let since = *revisions.start();
     let sources = window::chain(cluster, sources, since);
     let sources = Vec::from_iter(&sources);

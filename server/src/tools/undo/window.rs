@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use super::source::{Source, TIME_NEEDS_ARCHIVE};
 use super::{Backup, Cluster, UndoError};
 use crate::tools::backup::archive::{
-    Archive, ArchiveError, Catalog, Target, TimelineId, time_text,
+    ArchiveError, Point, Reader, Stretch, Target, TimelineId, time_text,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -26,15 +26,14 @@ impl Window {
     pub(super) async fn resolve(
         self,
         backup: Option<&Backup>,
-        catalog: Option<&Catalog>,
+        reader: Option<&Reader<'_>>,
         notes: &mut Vec<String>,
     ) -> Result<RangeInclusive<i64>, UndoError> {
         let mut revisions_at = async |time_ms: i64| {
-            let (Some(Backup::Archive(archive, timeline)), Some(catalog)) = (backup, catalog)
-            else {
+            let (Some(Backup::Archive(_, timeline)), Some(reader)) = (backup, reader) else {
                 return Err(UndoError::Refused(TIME_NEEDS_ARCHIVE.to_owned()));
             };
-            let revisions = place(archive, catalog, *timeline, time_ms).await?;
+            let revisions = place(reader, *timeline, time_ms).await?;
             if revisions.start() != revisions.end() {
                 notes.push(format!(
                     "The archive has no record of {}, so the plan may have further deletions.",
@@ -58,15 +57,14 @@ impl Window {
 
 /// Returns the revisions that the cluster may have had at a time.
 async fn place(
-    archive: &Archive,
-    catalog: &Catalog,
+    reader: &Reader<'_>,
     timeline: Option<TimelineId>,
     time_ms: i64,
 ) -> Result<RangeInclusive<i64>, ArchiveError> {
-    let mut ranges = [catalog.ranges(), catalog.disputed()].concat();
+    let mut ranges = [reader.outline().ranges(), reader.outline().disputed()].concat();
     ranges.retain(|range| timeline.is_none_or(|id| id == range.timeline.id));
     if ranges.iter().any(|range| range.span.contains(time_ms)) {
-        let point = archive.locate(catalog, Target::Time(&time_text(time_ms)), timeline).await?;
+        let point = Point::find_in(reader, Target::Time(&time_text(time_ms)), timeline).await?;
         return Ok(point.revision..=point.revision);
     }
     let before = ranges.iter().filter(|it| it.span.to_ms < time_ms).max_by_key(|it| it.span.to_ms);
@@ -79,11 +77,11 @@ async fn place(
 pub(super) async fn sources<'a>(
     cluster: Cluster<'a>,
     backup: Option<&'a Backup>,
-    catalog: Option<&'a Catalog>,
+    reader: Option<&Reader<'a>>,
 ) -> Result<Vec<Source<'a>>, UndoError> {
-    Ok(match (backup, catalog) {
-        (Some(Backup::Archive(archive, timeline)), Some(catalog)) => {
-            archive.stretches(catalog, *timeline).await?.into_iter().map(Source::Archive).collect()
+    Ok(match (backup, reader) {
+        (Some(Backup::Archive(_, timeline)), Some(reader)) => {
+            Stretch::all(reader, *timeline).await?.into_iter().map(Source::Archive).collect()
         }
         (Some(Backup::Snapshot(snapshot)), _) => vec![Source::Snapshot(snapshot)],
         _ => vec![Source::Cluster(cluster)],

@@ -273,6 +273,43 @@ fn save_records_a_succession_but_no_fork() -> Outcome {
 }
 
 #[test]
+fn idle_original_outlives_its_drill() -> Outcome {
+    let mut it = owned()?;
+    it.put_saved("a", "t/1.db")?;
+    let drill = Server::start_on(&quorate(), |data_dir, ports| {
+        succeed(&mut it.creating(&["resume", "t"], data_dir, &ports.peer_url())).map(drop)
+    })?;
+    succeed(&mut it.command(&["save", "t/drill.db", "--endpoints", &drill.url()]))?;
+    assert_eq!(it.listing("t")?.newest[0].backup.as_deref(), Some("drill.db"));
+
+    succeed(&mut it.command(&["save", "t/2.db", "--endpoints", &it.server.url()]))?;
+    let report = it.refused(&["resume", "t"], "went on making backups")?;
+    assert_eq!(report.candidates, ["2.db", "drill.db"]);
+
+    // The choice ends the doubt.
+    it.replace(&["resume", "t", "--choose=2.db"])?;
+    it.put_saved("b", "t/3.db")?;
+    it.replace(&["resume", "t"])?;
+    assert_eq!(it.keys()?, "a b");
+    Ok(())
+}
+
+#[test]
+fn quick_rollback_between_snapshots_is_a_doubt() -> Outcome {
+    let mut it = owned()?;
+    let fork = it.put_saved("a", "t/1.db")?.revision.context("no revision")?;
+    let archiver = it.followed()?;
+    it.put_archived("b")?;
+    archiver.stop()?;
+    it.put_saved("c", "t/2.db")?;
+    it.lose_data(Some(&[&super::to_revision(fork)]))?;
+    it.put_saved("new", "t/3.db")?;
+    let report = it.refused(&["resume", "t"], "has a lower revision")?;
+    assert_eq!(report.candidates, ["3.db", "2.db"]);
+    Ok(())
+}
+
+#[test]
 fn archiver_records_a_succession() -> Outcome {
     let mut it = owned()?;
     let replaced = it.put_saved("a", "t/1.db")?.cluster.context("no ID")?;

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use quorate_harness::blocking::{Client, succeed};
+use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
+use quorate_harness::process::run_to_end;
 
 use super::fixture::{Fixture, ctl, eventually};
 use super::to_revision;
@@ -200,6 +201,20 @@ fn late_chunk_is_a_doubt_with_two_choices() -> Outcome {
     };
     it.assert_restores(&flags(new)?, new)?;
     assert!(ctl(&it.restore(&flags(last)?)?.0, "get abandoned", &[])?.contains("abandoned"));
+
+    // `history` follows the branch that a restore takes, and names the other.
+    let mut history = it.command(&["history", &it.archive]);
+    let ended = run_to_end(&mut history, COMMAND_DEADLINE)?;
+    let (listed, warning) = ended.text.split_once("warning:").context("no warning")?;
+    assert_eq!(ended.code, Some(0));
+    assert!(listed.contains("shared") && listed.contains("new") && !listed.contains("abandoned"));
+    let other = warning.split(' ').skip_while(|word| *word != "--timeline").nth(1);
+    let other = other.context("no other branch")?;
+    let listed = succeed(&mut it.command(&["history", &it.archive, "--timeline", other]))?;
+    assert!(
+        listed.contains("shared") && listed.contains("abandoned too") && !listed.contains("new")
+    );
+
     it.verify()?;
     it.save("saved.db")?;
     it.assert_restores(&[], new).map(drop)

@@ -27,7 +27,7 @@ use self::status::Faults;
 use super::{CommandError, archive, credentials, failed};
 use crate::config;
 use crate::telemetry::{self, LogConfig, LogFormat, LogOutput};
-use crate::tools::backup::archive::{Archive, ArchiveError, now_ms, random};
+use crate::tools::backup::archive::{Archive, ArchiveError, now_ms, random, survey};
 use crate::tools::backup::archiver::{Action, Archiver, Event, Moment, Part};
 use crate::tools::backup::location::Location;
 use crate::tools::client::{Credentials, split_endpoints};
@@ -252,7 +252,7 @@ impl Driver<'_> {
             })),
             Action::Survey { known, own } => self.writes.push(Box::pin(async move {
                 Event::Surveyed(
-                    archive.survey(known.as_deref(), own).await.map_err(problem(Part::Survey)),
+                    survey(archive, known.as_deref(), own).await.map_err(problem(Part::Survey)),
                 )
             })),
         }

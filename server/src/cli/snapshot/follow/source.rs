@@ -15,7 +15,7 @@ use super::status::Faults;
 use crate::cli::snapshot::error::{archive_fault, location_fault};
 use crate::logic::mvcc::stored::Numbers;
 use crate::tools::backup::archive::{
-    ArchiveError, Changes, Opening, Reason, Snapshot, users_version,
+    ArchiveError, Changes, Ends, Opening, Reason, Snapshot, users_version,
 };
 use crate::tools::backup::archiver::{Check, Event, Failure, Part};
 use crate::tools::backup::location::LocalFile;
@@ -59,7 +59,7 @@ impl Source {
         let source = Self { member: member.map_err(lost)?, endpoint: endpoint.to_owned() };
         // The first check only spares the archive a listing while the cluster has no leader.
         source.ask().await.map_err(lost)?;
-        let ends = archive.ends().await.map_err(unreadable)?;
+        let ends = Ends::read(archive).await.map_err(unreadable)?;
         let check = source.ask().await.map_err(lost)?;
         let untaken = |fault, reason: String| {
             faults.record(Part::Base, fault);

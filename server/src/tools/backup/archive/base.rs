@@ -7,32 +7,21 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::chunk::extend_fingerprint;
-use super::signature::users_digest;
-
-use super::{
-    Archive, ArchiveError, BaseName, LiveKeys, MISSING, NO_ROWS, OrderName, Seen, Signature,
-    blocking, undecrypted, unusable, usable, users_version,
+use super::error::{ArchiveError, MISSING, undecrypted, unusable, usable};
+use super::format::{
+    BaseName, Identity, LiveKeys, NO_ROWS, OrderName, Seen, Signature, extend_fingerprint,
+    users_digest, users_version,
 };
+use super::store::{Archive, blocking};
 use crate::storage::backup::{DIGEST_BYTES, Image, ImageError};
 use crate::storage::etcd::read_users;
 use crate::storage::os_fs::open_read_only;
-use crate::tools::backup::RestoreOptions;
 use crate::tools::backup::encryption::{Keyring, is_encrypted_file};
 use crate::tools::backup::hex;
 use crate::tools::backup::location::{LocalFile, Location, LocationError, Progress};
-use crate::tools::backup::restore::{Contents, revision_of};
+use crate::tools::backup::restore::{Contents, RestoreOptions, revision_of};
 
 const LINK_BYTES_MAX: u64 = 64 << 10;
-
-/// The place of a snapshot in a history.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Identity {
-    pub(crate) revision: i64,
-    pub(crate) fingerprint: u32,
-    /// See [`users_version`].
-    pub(crate) users: u64,
-}
 
 /// A snapshot on this machine, whose digest was checked.
 pub(crate) struct Snapshot {
@@ -102,7 +91,7 @@ pub(crate) struct Link {
     sha256: String,
     /// The digests of the snapshot's [`Signature`]. A link of release 0.2 has none.
     #[serde(default)]
-    pub(super) keys_digest: u64,
+    keys_digest: u64,
     #[serde(default)]
     users_digest: u64,
     /// See [`Link::checksum`]. Without it, a corrupt link would pass for a deleted snapshot.

@@ -4,21 +4,18 @@
 //! the planner's path to the end of its stretch, and so never enters another branch.
 
 use std::cell::RefCell;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 
-use super::base::Found;
-use super::chunk::Chunk;
-use super::graph::Defect;
-use super::planner::{Path, Step};
-use super::reader::classify;
-use super::{
-    Archive, ArchiveError, BaseName, Catalog, ChunkName, Point, READS_IN_FLIGHT, Snapshot, Target,
-    TimelineId, unusable,
-};
+use super::base::{Found, Snapshot};
+use super::error::{ArchiveError, unusable};
+use super::format::{BaseName, Chunk, ChunkName, Reason, TimelineId};
+use super::model::{Located, Path, Scope, State, Step};
+use super::point::Point;
+use super::reader::{Reader, classify};
+use super::store::READS_IN_FLIGHT;
 use crate::logic::mvcc::stored::{self, KeyValue};
 use crate::storage::backup::ImageError;
 use crate::tools::backup::restore::revision_of;
@@ -76,56 +73,25 @@ impl Snapshot {
 
 /// The revisions without a hole that lead to a point.
 pub(crate) struct Stretch<'a> {
-    archive: &'a Archive,
     pub(crate) end: Point<'a>,
     /// The last base that was read, because an undo reads several excerpts.
     opened: RefCell<Option<(BaseName, Arc<Snapshot>)>>,
 }
 
-impl Archive {
-    /// Returns the stretches of the timeline `chosen`, or of all timelines. The newest comes first.
-    pub(crate) async fn stretches<'a>(
-        &'a self,
-        catalog: &'a Catalog,
-        chosen: Option<TimelineId>,
-    ) -> Result<Vec<Stretch<'a>>, ArchiveError> {
-        // This refuses an archive whose newest state is lost or in doubt.
-        let newest = self.locate(catalog, Target::Newest, chosen).await?;
-        let state = newest.state;
-        let timelines = match chosen {
-            Some(_) => vec![newest.timeline],
-            None => catalog.ranked(Some(state.timeline())),
-        };
-        let mut stretches = vec![Stretch::new(self, Point::new(catalog, state))];
-        for timeline in timelines {
-            // The deletion that a user means may lie in the hidden part. An older deletion is no substitute.
-            let hides = |it: &Stretch<'_>| {
-                catalog.has_unusable_base(it.end.timeline, it.end.revision, Defect::is_unreadable)
-            };
-            if stretches.last().is_some_and(hides) {
-                break;
-            }
-            let offers = catalog.offers.iter().filter(|offer| offer.name == timeline.name);
-            let mut runs: Vec<_> = offers.flat_map(|offer| offer.runs()).collect();
-            runs.retain(|run| {
-                timeline.name.id != state.timeline() || !run.contains(&state.revision())
-            });
-            for run in runs.iter().rev() {
-                let end = self
-                    .ask(&catalog.known, |graph| {
-                        graph.first_restorable(&graph.branches(timeline.name.id, *run.end())?)
-                    })
-                    .await?;
-                stretches.extend(end.map(|end| Stretch::new(self, Point::new(catalog, end))));
-            }
-        }
-        Ok(stretches)
-    }
-}
-
 impl<'a> Stretch<'a> {
-    pub(crate) fn new(archive: &'a Archive, end: Point<'a>) -> Self {
-        Self { archive, end, opened: RefCell::default() }
+    pub(crate) fn new(end: Point<'a>) -> Self {
+        Self { end, opened: RefCell::default() }
+    }
+
+    /// Returns the stretches of the timeline `chosen`, or of all timelines. The newest comes first.
+    pub(crate) async fn all(
+        reader: &Reader<'a>,
+        chosen: Option<TimelineId>,
+    ) -> Result<Vec<Self>, ArchiveError> {
+        let scope = chosen.map_or(Scope::Archive, Scope::Timeline);
+        let ends = reader.ask(|graph| graph.stretch_ends(scope)).await?;
+        let located = |state: State| Located { state, id: state.timeline(), notes: Vec::new() };
+        Ok(ends.into_iter().map(|state| Self::new(Point::new(reader, located(state)))).collect())
     }
 
     /// Returns the time from which the stretch has all revisions.
@@ -139,11 +105,12 @@ impl<'a> Stretch<'a> {
 
     /// Whether the earlier timelines end in an abandoned history.
     pub(crate) fn has_diverged(&self) -> bool {
-        self.end.timeline.name.reason == super::Reason::Diverged
+        self.end.reader.graph().timeline_of(self.end.state).name.reason == Reason::Diverged
     }
 
     fn root(&self) -> Option<BaseName> {
-        let timeline = self.end.timeline;
+        let graph = self.end.reader.graph();
+        let timeline = graph.timeline_of(self.end.state);
         let run = timeline.runs().into_iter().find(|run| run.contains(&self.end.revision));
         run.and_then(|run| timeline.root(&run)).map(|root| root.to_owned())
     }
@@ -158,16 +125,14 @@ impl<'a> Stretch<'a> {
         base.read_excerpt(excerpt)?;
 
         let mut reached = base.identity.revision;
-        let mut signature = self.end.catalog.known.graph.borrow().facts[&name].signature;
+        let mut signature = self.end.reader.graph().facts[&name].signature;
         let is_selected = excerpt.is_selected;
         while reached < target {
             let mut steps = self.path_from(name).await?.map(|path| path.steps).unwrap_or_default();
             steps.retain(|step| reached < step.last && step.after < target);
             if steps.is_empty() {
-                return Err(self
-                    .archive
-                    .lacking(self.end.catalog, self.end.state.timeline(), reached + 1)
-                    .await?);
+                let id = self.end.state.timeline();
+                return Err(self.end.reader.ask(|graph| graph.lacking(id, reached + 1)).await?);
             }
             let read = async |step: Step| (step, self.chunk(step.name, is_selected).await);
             let mut chunks = stream::iter(steps).map(read).buffered(READS_IN_FLIGHT);
@@ -190,8 +155,7 @@ impl<'a> Stretch<'a> {
     }
 
     async fn path_from(&self, name: BaseName) -> Result<Option<Path>, ArchiveError> {
-        let Point { catalog, state, .. } = self.end;
-        self.archive.ask(&catalog.known, |graph| graph.plan(state, &|_, base| *base == name)).await
+        self.end.reader.ask(|graph| graph.plan(self.end.state, &|_, base| *base == name)).await
     }
 
     /// Reads a chunk. Decompresses its rows only if it has a selected key, and returns whether it has.
@@ -200,20 +164,21 @@ impl<'a> Stretch<'a> {
         name: ChunkName,
         is_selected: &dyn Fn(&[u8]) -> bool,
     ) -> Result<(Chunk, bool), ArchiveError> {
-        let chunk = self.archive.chunk(self.end.state.timeline(), name, false).await?;
+        let archive = self.end.reader.archive;
+        let chunk = archive.chunk(self.end.state.timeline(), name, false).await?;
         let has_key =
             chunk.revisions().any(|(_, it)| it.changes.iter().any(|it| is_selected(&it.key)));
         match has_key {
-            true => Ok((self.archive.chunk(self.end.state.timeline(), name, true).await?, true)),
+            true => Ok((archive.chunk(self.end.state.timeline(), name, true).await?, true)),
             false => Ok((chunk, false)),
         }
     }
 
     /// Opens the oldest usable base for a history, and the nearest one for a state.
     async fn base(&self, excerpt: &Excerpt<'_>) -> Result<(BaseName, Arc<Snapshot>), ArchiveError> {
-        let Point { catalog, state, .. } = self.end;
+        let reader = &self.end.reader;
         let target = excerpt.last_revision;
-        let mut names = [&catalog.listing.bases[..], &catalog.listing.stale].concat();
+        let mut names = reader.outline().listing.all_bases();
         // A base after the target may still have the target in its own history.
         names.sort_by_key(|name| match name.identity.revision {
             revision if excerpt.needs_history || revision > target => revision,
@@ -226,21 +191,19 @@ impl<'a> Stretch<'a> {
             match classify(self.open(name).await)? {
                 Ok(base) if base.oldest_revision() <= target => return Ok((name, base)),
                 Ok(_) => {}
-                Err(defect) => {
-                    catalog.known.graph.borrow_mut().facts.entry(name).or_default().defect =
-                        Some(defect);
-                }
+                Err(defect) => reader.add_base_defect(name, defect),
             }
         }
-        Err(self.archive.unreachable(catalog, state).await?)
+        Err(reader.ask(|graph| graph.unreachable(self.end.state)).await?)
     }
 
     async fn open(&self, name: BaseName) -> Result<Arc<Snapshot>, ArchiveError> {
+        let archive = self.end.reader.archive;
         // Another base is dropped first, so that only one takes temporary space.
         let base = match self.opened.take().filter(|(opened, _)| *opened == name) {
             Some((_, base)) => base,
-            None => match self.archive.snapshot_of(&name).await? {
-                Found::Snapshot(path) => self.archive.fetch_snapshot(&path, &mut |_, _| {}).await?,
+            None => match archive.snapshot_of(&name).await? {
+                Found::Snapshot(path) => archive.fetch_snapshot(&path, &mut |_, _| {}).await?,
                 _ => return Err(unusable(name.path(), "has lost its snapshot")),
             },
         };

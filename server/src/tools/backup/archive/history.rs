@@ -1,14 +1,17 @@
 //! Lists the revisions of an archive, so that a user can find the moment before a mistake.
+//!
+//! In a forked timeline, the list follows the branch that a restore to a revision takes, and names the other branches.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 
-use super::chunk::Chunk;
-use super::planner::chain;
-use super::timeline::Timeline;
-use super::{Archive, ArchiveError, ChunkName, READS_IN_FLIGHT, Span, TimelineId, usable};
+use super::error::ArchiveError;
+use super::format::{Chunk, ChunkName, DELAY_MS_MAX, Span, TimelineId};
+use super::model::{Defect, Line, Step, Timeline, no_timeline};
+use super::reader::{Reader, classify};
+use super::store::{Archive, READS_IN_FLIGHT};
 use crate::logic::mvcc::stored;
 
 /// Selects revisions.
@@ -32,78 +35,154 @@ pub(crate) struct Listed {
     pub(crate) deletes: Vec<Bytes>,
 }
 
-impl Archive {
-    /// Passes the selected revisions to `take`, timeline by timeline, until it returns false.
-    ///
-    /// Returns the defects because of which revisions may be lacking.
-    pub(crate) async fn history(
-        &self,
-        filter: &Filter,
-        take: &mut dyn FnMut(Listed) -> bool,
-    ) -> Result<Vec<String>, ArchiveError> {
-        let catalog = self.catalog().await?;
-        if let Some(id) = filter.timeline.filter(|id| catalog.timeline(*id).is_none()) {
-            return Err(super::target::no_timeline(id));
+/// The revisions that a list has left out.
+#[derive(Debug, Default)]
+pub(crate) struct Omissions {
+    /// The defects because of which revisions may be lacking.
+    pub(crate) defects: Vec<String>,
+    /// A line for each other branch.
+    pub(crate) branches: Vec<String>,
+}
+
+/// One run of the command.
+struct Walk<'a> {
+    reader: Reader<'a>,
+    filter: &'a Filter,
+    take: &'a mut dyn FnMut(Listed) -> bool,
+    omissions: Omissions,
+}
+
+/// Passes the selected revisions to `take`, timeline by timeline, until it returns false.
+pub(crate) async fn history(
+    archive: &Archive,
+    filter: &Filter,
+    take: &mut dyn FnMut(Listed) -> bool,
+) -> Result<Omissions, ArchiveError> {
+    let reader = Reader::list(archive).await?;
+    let mut timelines = reader.outline().timelines.clone();
+    if let Some(chosen) = filter.timeline {
+        timelines.retain(|timeline| {
+            let id = timeline.name.id;
+            id == chosen || timeline.chunks.iter().any(|chunk| id.branch(chunk.writer) == chosen)
+        });
+        if timelines.is_empty() {
+            return Err(no_timeline(chosen));
         }
-        let is_chosen = |id: TimelineId| filter.timeline.is_none_or(|chosen| chosen == id);
-        let orphans = catalog.orphans.iter().filter(|it| it.has_base && is_chosen(it.id));
-        let mut defects: Vec<String> = orphans
-            .map(|it| format!("the timeline {} lacks its object in timelines/", it.id))
-            .collect();
-        for timeline in catalog.timelines.iter().filter(|it| is_chosen(it.name.id)) {
-            if !self.list_timeline(timeline, filter, take, &mut defects).await? {
-                break;
-            }
-        }
-        Ok(defects)
+    }
+    let mut omissions = Omissions::default();
+    for orphan in reader
+        .outline()
+        .orphans
+        .iter()
+        .filter(|orphan| orphan.has_base && filter.timeline.is_none())
+    {
+        omissions
+            .defects
+            .push(format!("the timeline {} lacks its object in timelines/", orphan.id));
     }
 
-    /// Returns whether `take` wants more.
-    async fn list_timeline(
-        &self,
-        timeline: &Timeline,
-        filter: &Filter,
-        take: &mut dyn FnMut(Listed) -> bool,
-        defects: &mut Vec<String>,
-    ) -> Result<bool, ArchiveError> {
-        // The names bound the revisions of the selected times.
-        let (id, chunks) = (timeline.name.id, &timeline.chunks);
-        let earlier = chunks.iter().filter(|chunk| chunk.seen_ms < filter.times.from_ms);
-        let later = chunks.iter().filter(|chunk| chunk.seen_ms > filter.times.to_ms);
-        let first = chunks.first().map_or(0, |chunk| chunk.after);
-        let mut reached = earlier.map(|chunk| chunk.last).fold(first, i64::max);
-        let end = chunks.iter().map(|chunk| chunk.last).max().unwrap_or(0);
-        let end = later.map(|chunk| chunk.last).fold(end, i64::min);
+    let mut walk = Walk { reader, filter, take, omissions };
+    for timeline in &timelines {
+        if !walk.timeline(timeline).await? {
+            break;
+        }
+    }
+    Ok(walk.omissions)
+}
 
-        let spans = timely_spans(chunks);
+impl Walk<'_> {
+    /// Returns whether `take` wants more.
+    async fn timeline(&mut self, timeline: &Timeline) -> Result<bool, ArchiveError> {
+        // Choose the branch.
+        let id = timeline.name.id;
+        let filter = self.filter;
+        let line = self.reader.ask(|graph| graph.line(timeline, filter.timeline)).await?;
+        self.omissions.branches.extend(line.others.iter().map(|other| {
+            format!(
+                "timeline {id} also has another history, up to revision {}; --timeline {} lists it",
+                other.revision(),
+                other.branch()
+            )
+        }));
+
+        // Read its chunks. Another writer may have the revisions of an unreadable chunk.
+        let archive = self.reader.archive;
+        let is_branch = filter.timeline.is_some_and(|chosen| chosen != id);
+        let spans = timely_spans(&timeline.chunks);
+        let (mut reached, end) = bounds(&line, filter.times);
         let mut skipped = BTreeSet::new();
         while reached < end {
-            let names = chain(chunks, &skipped, reached, end);
-            if names.is_empty() {
-                let starts = chunks.iter().map(|chunk| chunk.after);
+            let steps = line.steps(&skipped, reached, end);
+            if steps.is_empty() {
+                let starts = chunks_of(&line).map(|chunk| chunk.after);
                 let next = starts.filter(|after| *after > reached).fold(end, i64::min);
                 let from = reached + 1;
-                defects.push(format!("revisions {from} to {next} of timeline {id} cannot be read"));
+                let defect = format!("revisions {from} to {next} of timeline {id} cannot be read");
+                self.omissions.defects.push(defect);
                 reached = next;
             }
-            let read = async |name| (name, self.chunk(id, name, filter.with_values).await);
-            let mut read = stream::iter(names).map(read).buffered(READS_IN_FLIGHT);
-            while let Some((name, chunk)) = read.next().await {
-                let Ok(chunk) = usable(chunk)? else {
-                    skipped.insert(name);
+            let read =
+                async |step: Step| (step, archive.chunk(id, step.name, filter.with_values).await);
+            let mut read = stream::iter(steps).map(read).buffered(READS_IN_FLIGHT);
+            while let Some((step, chunk)) = read.next().await {
+                let Some(chunk) = self.accept(id, step.name, chunk).await? else {
+                    skipped.insert(step.name);
                     break;
                 };
-                if !select(id, &chunk, filter, &spans)
-                    .filter(|it| it.revision > reached)
-                    .all(&mut *take)
-                {
+                // The ID of a row must restore that row's state.
+                let shown = if is_branch { id.branch(step.name.writer) } else { id };
+                let is_in_step =
+                    |listed: &Listed| (step.after + 1..=step.last).contains(&listed.revision);
+                if !select(shown, &chunk, filter, &spans).filter(is_in_step).all(&mut *self.take) {
                     return Ok(false);
                 }
-                reached = name.last;
+                reached = step.last;
             }
         }
         Ok(true)
     }
+
+    /// Returns a chunk that was read, or records its defect.
+    async fn accept(
+        &mut self,
+        id: TimelineId,
+        name: ChunkName,
+        read: Result<Chunk, ArchiveError>,
+    ) -> Result<Option<Chunk>, ArchiveError> {
+        let defect = match classify(read)? {
+            Ok(chunk) => return Ok(Some(chunk)),
+            // A missing key or right has a remedy.
+            Err(Defect::Unreadable(error)) if !error.is_offline() => {
+                return Err(ArchiveError::Known(error));
+            }
+            Err(defect) => defect,
+        };
+        let text = format!("timeline {id} may have a newer history than the listed one: {defect}");
+        self.reader.add_chunk_defect(id, name, defect);
+        if self.reader.ask(|graph| graph.may_hide_branch(id, name)).await? {
+            self.omissions.defects.push(text);
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the chunks of a line. A chunk may go on into another branch.
+fn chunks_of(line: &Line) -> impl Iterator<Item = ChunkName> + Clone {
+    line.parts.iter().flat_map(|(chunks, last)| {
+        let begun = chunks.iter().filter(|chunk| chunk.after <= *last);
+        begun.map(|chunk| ChunkName { last: chunk.last.min(*last), ..*chunk })
+    })
+}
+
+/// Returns the revision before the selected times, and the last revision that they may have. Names suffice for that.
+fn bounds(line: &Line, times: Span) -> (i64, i64) {
+    let chunks = chunks_of(line);
+    let first = chunks.clone().map(|chunk| chunk.after).min().unwrap_or(0);
+    let end = chunks.clone().map(|chunk| chunk.last).max().unwrap_or(0);
+    let earlier = chunks.clone().filter(|chunk| chunk.seen_ms < times.from_ms);
+    let later = chunks.filter(|chunk| chunk.seen_ms > times.to_ms);
+    let from = earlier.map(|chunk| chunk.last).fold(first, i64::max);
+    (from, later.map(|chunk| chunk.last).fold(end, i64::min))
 }
 
 /// Returns the times at which an archiver saw revisions without delay, ascending and without overlap.
@@ -133,7 +212,7 @@ fn select<'a>(
         // A span begins with the last late revision, and ends with a check shortly before its last revision.
         let is_late = !spans
             .iter()
-            .any(|span| span.from_ms < time_ms && time_ms <= span.to_ms + super::DELAY_MS_MAX);
+            .any(|span| span.from_ms < time_ms && time_ms <= span.to_ms + DELAY_MS_MAX);
         let mut listed =
             Listed { timeline, revision, time_ms, is_late, puts: Vec::new(), deletes: Vec::new() };
         for change in &entry.changes {

@@ -1,12 +1,14 @@
 //! The survey by which a running archiver learns of defects, and of ends that no note covers.
 
-use super::graph::{Answer, Graph, Segment};
-use super::planner::ANY_BASE;
-use super::{Archive, ArchiveError, Catalog, End, Seen};
+use super::error::ArchiveError;
+use super::format::{End, Seen};
+use super::model::{ANY_BASE, Answer, Graph, Outline, Scope, Segment};
+use super::reader::Reader;
+use super::store::Archive;
 
 /// The result of an archiver's survey.
 pub(crate) struct Surveyed {
-    pub(crate) catalog: Catalog,
+    pub(crate) outline: Outline,
     pub(crate) seen: Seen,
     /// The ends of other writers that no note covers. Empty before the archiver's first chunk.
     pub(crate) open: Vec<(End, Relation)>,
@@ -25,48 +27,46 @@ pub(crate) enum Relation {
     Later,
 }
 
-impl Archive {
-    /// Whether an earlier catalog still has all bases, notes and timelines, and each of its roots still exists.
-    pub(super) async fn is_current(&self, catalog: &Catalog) -> Result<bool, ArchiveError> {
-        if self.listing().await? != catalog.listing {
+/// Whether an earlier outline still has all bases, notes and timelines, and each of its roots still exists.
+async fn is_current(archive: &Archive, outline: &Outline) -> Result<bool, ArchiveError> {
+    if archive.listing().await? != outline.listing {
+        return Ok(false);
+    }
+    for base in outline.timelines.iter().flat_map(|timeline| &timeline.bases) {
+        if base.is_saved && !archive.exists(base).await? {
             return Ok(false);
         }
-        for base in catalog.timelines.iter().flat_map(|timeline| &timeline.bases) {
-            if base.is_saved && !self.exists(base).await? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
     }
+    Ok(true)
+}
 
-    /// Returns the intact catalog for an archiver, or `None` if `known` is still current.
-    ///
-    /// Restores the marker and the object of the archiver's `own` timeline, if they were lost.
-    pub(crate) async fn survey(
-        &self,
-        known: Option<&Catalog>,
-        own: Option<Segment>,
-    ) -> Result<Option<Box<Surveyed>>, ArchiveError> {
-        self.mark().await?;
-        if let Some(Segment { timeline: own, .. }) = own
-            && self.folder.size(&own.path()).await?.is_none()
-        {
-            self.add_timeline(&own).await?;
-        }
-        if let Some(known) = known
-            && self.is_current(known).await?
-        {
-            return Ok(None);
-        }
-        let names = self.names().await?;
-        let seen = names.seen();
-        let catalog = self.intact_catalog_of(names).await?;
-        let open = self.ask(&catalog.known, |graph| graph.open_beside(own)).await?;
-        let is_own_end_safe = self
-            .ask(&catalog.known, |graph| own.map_or(Ok(None), |own| graph.is_end_safe(own)))
-            .await?;
-        Ok(Some(Box::new(Surveyed { catalog, seen, open, is_own_end_safe })))
+/// Returns the intact outline for an archiver, or `None` if `known` is still current.
+///
+/// Restores the marker and the object of the archiver's `own` timeline, if they were lost.
+pub(crate) async fn survey(
+    archive: &Archive,
+    known: Option<&Outline>,
+    own: Option<Segment>,
+) -> Result<Option<Box<Surveyed>>, ArchiveError> {
+    archive.mark().await?;
+    if let Some(Segment { timeline: own, .. }) = own
+        && archive.folder.size(&own.path()).await?.is_none()
+    {
+        archive.add_timeline(&own).await?;
     }
+    if let Some(known) = known
+        && is_current(archive, known).await?
+    {
+        return Ok(None);
+    }
+    let names = archive.names().await?;
+    let seen = names.seen();
+    let reader = Reader::of_intact(archive, names).await?;
+    let open = reader.ask(|graph| graph.open_beside(own)).await?;
+    let is_own_end_safe =
+        reader.ask(|graph| own.map_or(Ok(None), |own| graph.is_end_safe(own))).await?;
+    let outline = reader.outline().clone();
+    Ok(Some(Box::new(Surveyed { outline, seen, open, is_own_end_safe })))
 }
 
 impl Graph {
@@ -83,7 +83,7 @@ impl Graph {
             return Ok(Vec::new());
         };
         let mut others = Vec::new();
-        for end in self.open(self.ends_of(None))?.into_iter().filter(|end| end != own) {
+        for end in self.open(self.ends_in(Scope::Archive))?.into_iter().filter(|end| end != own) {
             let relation = match self.comes_from(&[*own], &end)? {
                 Some(true) | None => Relation::Past,
                 Some(false) if self.sequence(&end) <= self.sequence(own) => Relation::Earlier,

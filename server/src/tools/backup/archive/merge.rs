@@ -16,8 +16,9 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
 
-use super::catalog::last_chunks;
-use super::{Archive, ArchiveError, ChunkName, Draft, READS_IN_FLIGHT, TimelineId, usable};
+use super::error::{ArchiveError, usable};
+use super::format::{ChunkName, Draft, TimelineId, last_chunks};
+use super::store::{Archive, READS_IN_FLIGHT};
 use crate::tools::backup::encryption::Keyring;
 
 /// By default, chunks stay as they are for this long.
@@ -49,38 +50,36 @@ struct Merge<'a> {
     merged: &'a mut Merged,
 }
 
-impl Archive {
-    /// Merges the chunks that are at least `age_ms` older than the newest chunk of the archive.
-    pub(crate) async fn merge(&self, age_ms: i64) -> Result<Merged, ArchiveError> {
-        let keyring = self.keys_for_copies().await?;
-        let mut merged = Merged::default();
-        let mut cutoff_ms = None;
-        for timeline in self.listing().await?.timelines.iter().rev() {
-            let mut chunks = self.chunks(timeline.id, 0).await?;
-            let newest = chunks.iter().max_by_key(|it| (it.last, it.span.to_ms)).copied();
-            let Some(newest) = newest else { continue };
-            let cutoff_ms = *cutoff_ms.get_or_insert(newest.latest_ms() - age_ms);
-            let starts: BTreeMap<u32, i64> =
-                chunks.iter().rev().map(|it| (it.writer, it.after)).collect();
-            // An archiver continues from the end of a segment. A listing beside this merge must not miss that end.
-            let ends = last_chunks(&chunks);
-            chunks.retain(|chunk| *chunk != ends[&chunk.writer] && chunk.latest_ms() <= cutoff_ms);
-            chunks.sort_unstable_by_key(|it| {
-                (group_of(it), it.after, Reverse(it.last), Reverse(it.span.to_ms))
-            });
-            let mut merge = Merge {
-                archive: self,
-                keyring: &keyring,
-                timeline: timeline.id,
-                starts: starts.into_values().collect(),
-                merged: &mut merged,
-            };
-            for group in chunks.chunk_by(|one, other| group_of(one) == group_of(other)) {
-                merge.group(group).await?;
-            }
+/// Merges the chunks that are at least `age_ms` older than the newest chunk of the archive.
+pub(crate) async fn merge(archive: &Archive, age_ms: i64) -> Result<Merged, ArchiveError> {
+    let keyring = archive.keys_for_copies().await?;
+    let mut merged = Merged::default();
+    let mut cutoff_ms = None;
+    for timeline in archive.listing().await?.timelines.iter().rev() {
+        let mut chunks = archive.chunks(timeline.id, 0).await?;
+        let newest = chunks.iter().max_by_key(|it| (it.last, it.span.to_ms)).copied();
+        let Some(newest) = newest else { continue };
+        let cutoff_ms = *cutoff_ms.get_or_insert(newest.latest_ms() - age_ms);
+        let starts: BTreeMap<u32, i64> =
+            chunks.iter().rev().map(|it| (it.writer, it.after)).collect();
+        // An archiver continues from the end of a segment. A listing beside this merge must not miss that end.
+        let ends = last_chunks(&chunks);
+        chunks.retain(|chunk| *chunk != ends[&chunk.writer] && chunk.latest_ms() <= cutoff_ms);
+        chunks.sort_unstable_by_key(|it| {
+            (group_of(it), it.after, Reverse(it.last), Reverse(it.span.to_ms))
+        });
+        let mut merge = Merge {
+            archive,
+            keyring: &keyring,
+            timeline: timeline.id,
+            starts: starts.into_values().collect(),
+            merged: &mut merged,
+        };
+        for group in chunks.chunk_by(|one, other| group_of(one) == group_of(other)) {
+            merge.group(group).await?;
         }
-        Ok(merged)
     }
+    Ok(merged)
 }
 
 fn group_of(chunk: &ChunkName) -> (u32, i64, i64) {

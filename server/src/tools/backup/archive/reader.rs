@@ -3,33 +3,39 @@
 //! A defect of one object becomes a fact, so it blocks only the paths through that object. Any other failure ends the
 //! command, because a timeout says nothing about an object.
 
-use std::cell::RefCell;
+use std::cell::{Ref, RefCell};
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::base::Found;
-use super::catalog::Names;
-use super::chunk::Chunk;
-use super::graph::{Answer, BaseFacts, Defect, Graph, Need, Sighting};
-use super::order::Cover;
-use super::{
-    Archive, ArchiveError, BaseName, ChunkName, Note, READS_IN_FLIGHT, Signature, Snapshot,
-    TimelineId, usable,
+use super::base::{Found, Snapshot};
+use super::error::{ArchiveError, usable};
+use super::format::{
+    BaseName, Chunk, ChunkName, Cover, Names, Note, Signature, TimelineId, UNKNOWN,
 };
+use super::model::{
+    Answer, BaseFacts, ClusterExtent, ClusterOrder, Defect, Graph, Halt, Need, Outline, PastKeys,
+    Sighting,
+};
+use super::store::{Archive, READS_IN_FLIGHT};
 use crate::tools::backup::location::{LocationError, Progress, StoreRefusal};
 
 /// A note takes about 100 bytes for each connection and each base.
 const NOTE_BYTES_MAX: u64 = 64 << 20;
 
-/// A graph that grows with each question.
-#[derive(Clone, Default)]
-pub(super) struct Knowledge {
-    pub(super) graph: RefCell<Graph>,
+/// One listing of an archive, as a graph that grows with each question. Clones share that graph.
+#[derive(Clone)]
+pub(crate) struct Reader<'a> {
+    pub(super) archive: &'a Archive,
+    graph: Rc<RefCell<Graph>>,
     /// The last base that was read, which a restore often needs next.
-    opened: RefCell<Option<(BaseName, Arc<Snapshot>)>>,
+    opened: Rc<RefCell<Option<OpenedBase>>>,
 }
+
+type OpenedBase = (BaseName, Arc<Snapshot>);
 
 /// Separates a defect of one object, which is the inner error, from a failure to reach the archive.
 pub(super) fn classify<T>(
@@ -51,68 +57,111 @@ pub(super) fn classify<T>(
     }
 }
 
-impl Archive {
-    /// Reads the links. That needs no key.
-    pub(super) async fn knowledge(&self, names: &Names) -> Result<Knowledge, ArchiveError> {
-        let bases = names.listing.bases.iter().chain(&names.listing.stale).copied();
-        let read = async |base| self.base_facts(&base).await.map(|facts| (base, facts));
-        let facts = stream::iter(bases).map(read).buffered(READS_IN_FLIGHT).try_collect().await?;
-        Ok(Knowledge { graph: Graph::new(names, facts).into(), ..Knowledge::default() })
+impl<'a> Reader<'a> {
+    /// Lists the archive for a command that judges each object itself.
+    pub(crate) async fn list(archive: &'a Archive) -> Result<Self, ArchiveError> {
+        Self::list_after(archive, Graph::default()).await
     }
 
-    async fn base_facts(&self, base: &BaseName) -> Result<BaseFacts, ArchiveError> {
-        let signature =
-            Signature { fingerprint: base.identity.fingerprint, ..Signature::default() };
-        let named = BaseFacts { signature, ..BaseFacts::default() };
-        if !base.is_saved {
-            return Ok(named);
-        }
-        let link = match classify(self.link(base).await)? {
-            Ok(link) => link,
-            Err(Defect::Corrupt(_)) if self.folder.size(&base.path()).await?.is_none() => {
-                return Ok(BaseFacts { defect: Some(Defect::Gone(base.path())), ..named });
-            }
-            Err(defect) => return Ok(BaseFacts { defect: Some(defect), ..named }),
-        };
-        let defect = match classify(self.target_of(&link).await)? {
-            Ok(Found::Snapshot(_)) => None,
-            Ok(Found::Nothing) => Some(Defect::Gone(link.location.clone())),
-            Ok(Found::Other(location)) => Some(Defect::Changed(location)),
-            Err(defect) => Some(defect),
-        };
-        Ok(BaseFacts {
-            signature: link.signature(base),
-            defect,
-            location: Some(link.location),
-            ..named
-        })
+    /// Lists the archive again, and reads no content twice.
+    pub(super) async fn list_again(self) -> Result<Self, ArchiveError> {
+        Self::list_after(self.archive, self.into_graph()).await
+    }
+
+    /// Also frees the temporary space of the opened base. No clone of this reader may be in use.
+    pub(super) fn into_graph(self) -> Graph {
+        self.graph.take()
+    }
+
+    async fn list_after(archive: &'a Archive, earlier: Graph) -> Result<Self, ArchiveError> {
+        archive.is_encrypted().await?;
+        let reader = Self::of_names(archive, archive.names().await?, &[]).await?;
+        reader.graph.borrow_mut().inherit(earlier);
+        reader.with_offers().await
+    }
+
+    /// Lists the archive without the objects that a note calls corrupt.
+    pub(crate) async fn list_intact(archive: &'a Archive) -> Result<Self, ArchiveError> {
+        archive.is_encrypted().await?;
+        Self::of_intact(archive, archive.names().await?).await
+    }
+
+    pub(super) async fn of_intact(
+        archive: &'a Archive,
+        names: Names,
+    ) -> Result<Self, ArchiveError> {
+        let notes = names.listing.notes.clone();
+        let reader = Self::of_names(archive, names, &notes).await?.with_offers().await?;
+        reader.outline().check_key()?;
+        Ok(reader)
+    }
+
+    /// Returns the extent and the order of each cluster. A saved snapshot counts, unless `is_listed` knows its revision.
+    pub(crate) async fn list_clusters(
+        archive: &'a Archive,
+        is_listed: impl Fn(i64) -> bool,
+    ) -> Result<(Vec<ClusterExtent>, Vec<ClusterOrder>), ArchiveError> {
+        let reader = Self::of_names(archive, archive.names().await?, &[]).await?;
+        let orders = reader.ask(Graph::cluster_orders).await?;
+        let extents = reader.graph().extents(is_listed);
+        Ok((extents, orders))
+    }
+
+    /// Reads the links. That needs no key.
+    async fn of_names(
+        archive: &'a Archive,
+        names: Names,
+        notes: &[Note],
+    ) -> Result<Self, ArchiveError> {
+        let bases = names.listing.all_bases();
+        let read = async |base| base_facts(archive, &base).await.map(|facts| (base, facts));
+        let facts: BTreeMap<BaseName, BaseFacts> =
+            stream::iter(bases).map(read).buffered(READS_IN_FLIGHT).try_collect().await?;
+        let graph = Rc::new(RefCell::new(Graph::new(names, facts, notes)));
+        Ok(Self { archive, graph, opened: Rc::default() })
+    }
+
+    async fn with_offers(self) -> Result<Self, ArchiveError> {
+        let outline = self.ask(Graph::outline_with_offers).await?;
+        self.graph.borrow_mut().outline = outline;
+        Ok(self)
+    }
+
+    /// The caller drops the result before the next read.
+    pub(super) fn graph(&self) -> Ref<'_, Graph> {
+        self.graph.borrow()
+    }
+
+    /// The caller drops the result before the next read.
+    pub(crate) fn outline(&self) -> Ref<'_, Outline> {
+        Ref::map(self.graph(), |graph| &graph.outline)
     }
 
     /// Repeats a question until the graph has all that it needs. This ends, because each reading adds a fact.
     pub(super) async fn ask<T>(
         &self,
-        known: &Knowledge,
         question: impl Fn(&Graph) -> Answer<T>,
     ) -> Result<T, ArchiveError> {
         loop {
-            let answer = question(&known.graph.borrow());
+            let answer = question(&self.graph());
             match answer {
                 Ok(answer) => return Ok(answer),
-                Err(need) => Box::pin(self.learn(known, need)).await?,
+                Err(Halt::Refusal(error)) => return Err(error),
+                Err(Halt::Read(need)) => Box::pin(self.learn(need)).await?,
             }
         }
     }
 
-    pub(super) async fn learn(&self, known: &Knowledge, need: Need) -> Result<(), ArchiveError> {
-        let graph = &known.graph;
+    async fn learn(&self, need: Need) -> Result<(), ArchiveError> {
+        let graph = &self.graph;
         match need {
             Need::Revision(id, name, revision) => {
-                let chunk = self.chunk(id, name, false).await;
-                known.add_chunk(id, name, chunk, revision)?;
+                let chunk = self.archive.chunk(id, name, false).await;
+                self.add_chunk(id, name, chunk, revision)?;
             }
             Need::Time(id, name, time_ms) => {
                 let mut revision = name.after;
-                let chunk = match self.chunk(id, name, false).await {
+                let chunk = match self.archive.chunk(id, name, false).await {
                     Err(error @ ArchiveError::Key { .. }) => return Err(error),
                     chunk => chunk,
                 };
@@ -126,25 +175,27 @@ impl Archive {
                         .revisions_by_time
                         .insert((id, name, time_ms), revision);
                 }
-                known.add_chunk(id, name, chunk, revision)?;
+                self.add_chunk(id, name, chunk, revision)?;
             }
             Need::Chunks(names) => {
-                let read = async |(id, name)| (id, name, self.chunk(id, name, false).await);
+                let read = async |(id, name)| (id, name, self.archive.chunk(id, name, false).await);
                 let mut chunks = stream::iter(names).map(read).buffered(READS_IN_FLIGHT);
                 while let Some((id, name, chunk)) = chunks.next().await {
-                    known.add_chunk(id, name, chunk, name.last)?;
+                    self.add_chunk(id, name, chunk, name.last)?;
                 }
             }
-            Need::Base(base) => drop(self.open(known, &base, &mut |_, _| {}).await?),
+            Need::Base(base) => drop(self.open(&base, &mut |_, _| {}).await?),
             Need::History(base, revision) => {
-                let keys = match self.open(known, &base, &mut |_, _| {}).await? {
-                    Ok(it) if it.compacted <= revision => Some(it.keys(revision).await?.digest()),
-                    _ => None,
-                };
-                graph.borrow_mut().learned.histories.insert((base, revision), keys);
+                // A failure has become the defect of the base.
+                if let Ok(snapshot) = self.open(&base, &mut |_, _| {}).await? {
+                    let digest = snapshot.keys(revision.max(snapshot.compacted)).await?.digest();
+                    let past = PastKeys { digest, is_compacted: snapshot.compacted > revision };
+                    graph.borrow_mut().learned.histories.insert((base, revision), past);
+                }
             }
             Need::Order(name) => {
-                let bytes = self.folder.get(&Note::Order(name).path(), 0, NOTE_BYTES_MAX).await;
+                let bytes =
+                    self.archive.folder.get(&Note::Order(name).path(), 0, NOTE_BYTES_MAX).await;
                 let bytes = classify(bytes.map_err(ArchiveError::from))?.ok().flatten();
                 let cover = bytes.and_then(|bytes| Cover::decode(name, &bytes)).unwrap_or_default();
                 graph.borrow_mut().learned.covers.insert(name, cover);
@@ -156,18 +207,17 @@ impl Archive {
     /// Reads a whole base, and records its signature or its defect.
     pub(super) async fn open(
         &self,
-        known: &Knowledge,
         base: &BaseName,
         progress: &mut Progress,
     ) -> Result<Result<Arc<Snapshot>, Defect>, ArchiveError> {
         // Another base is dropped first, so that only one takes temporary space.
-        let cached = known.opened.take().filter(|(name, _)| name == base);
+        let cached = self.opened.take().filter(|(name, _)| name == base);
         let opened = match cached {
             Some((_, snapshot)) => Ok(snapshot),
             None => {
-                let read = classify(self.read_base(base, progress).await)?;
+                let read = classify(self.archive.read_base(base, progress).await)?;
                 let read = read.and_then(|it| it.ok_or_else(|| Defect::Gone(base.path())));
-                let mut graph = known.graph.borrow_mut();
+                let mut graph = self.graph.borrow_mut();
                 let facts = graph.facts.get_mut(base).expect("the base is listed");
                 facts.is_read = true;
                 match &read {
@@ -177,12 +227,20 @@ impl Archive {
                 read.map(|(snapshot, _)| snapshot)
             }
         };
-        known.opened.replace(opened.as_ref().ok().map(|it| (*base, Arc::clone(it))));
+        self.opened.replace(opened.as_ref().ok().map(|it| (*base, Arc::clone(it))));
         Ok(opened)
     }
-}
 
-impl Knowledge {
+    /// Takes a chunk out of all paths.
+    pub(super) fn add_chunk_defect(&self, id: TimelineId, name: ChunkName, defect: Defect) {
+        self.graph.borrow_mut().add_defect(id, name, defect);
+    }
+
+    /// Takes a base out of all paths.
+    pub(super) fn add_base_defect(&self, base: BaseName, defect: Defect) {
+        self.graph.borrow_mut().facts.entry(base).or_default().defect = Some(defect);
+    }
+
     /// Records the result of a read, with the states at both ends of the chunk and at one more revision.
     fn add_chunk(
         &self,
@@ -214,4 +272,33 @@ impl Knowledge {
         }
         Ok(())
     }
+}
+
+async fn base_facts(archive: &Archive, base: &BaseName) -> Result<BaseFacts, ArchiveError> {
+    let signature = Signature { fingerprint: base.identity.fingerprint, ..Signature::default() };
+    let named = BaseFacts { signature, ..BaseFacts::default() };
+    if !base.is_saved {
+        return Ok(named);
+    }
+    let link = match classify(archive.link(base).await)? {
+        Ok(link) => link,
+        Err(Defect::Corrupt(_)) if archive.folder.size(&base.path()).await?.is_none() => {
+            return Ok(BaseFacts { defect: Some(Defect::Gone(base.path())), ..named });
+        }
+        Err(defect) => return Ok(BaseFacts { defect: Some(defect), ..named }),
+    };
+    let defect = match classify(archive.target_of(&link).await)? {
+        Ok(Found::Snapshot(_)) => None,
+        Ok(Found::Nothing) => Some(Defect::Gone(link.location.clone())),
+        Ok(Found::Other(location)) => Some(Defect::Changed(location)),
+        Err(defect) => Some(defect),
+    };
+    let signature = link.signature(base);
+    Ok(BaseFacts {
+        signature,
+        is_unranked: signature.keys == UNKNOWN,
+        defect,
+        location: Some(link.location),
+        ..named
+    })
 }

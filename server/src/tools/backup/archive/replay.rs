@@ -13,12 +13,13 @@ use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::mpsc;
 
-use super::chunk::Chunk;
-use super::graph::Defect;
-use super::planner::{ANY_BASE, Path, Step};
+use super::base::Snapshot;
+use super::error::ArchiveError;
+use super::format::{Chunk, Signature};
+use super::model::{ANY_BASE, Defect, Path, Step};
+use super::point::Point;
 use super::reader::classify;
-use super::target::{Point, Target};
-use super::{Archive, ArchiveError, LiveKeys, READS_IN_FLIGHT, Signature, Snapshot, TimelineId};
+use super::store::READS_IN_FLIGHT;
 use crate::logic::mvcc::{Revision, Row, stored};
 use crate::storage::backup::{Image, ImageError};
 use crate::storage::etcd::read_lease_ttls;
@@ -132,10 +133,10 @@ pub(crate) struct Plan {
     pub(super) rows: Vec<Revision>,
     pub(super) size_bytes: u64,
     /// The TTL of each lease that a key names.
-    pub(super) leases: BTreeMap<i64, i64>,
+    pub(crate) leases: BTreeMap<i64, i64>,
     /// Names the users of the restore, if the cluster may have had other users at the target.
     pub(crate) users_note: Option<String>,
-    fingerprint: u32,
+    pub(super) fingerprint: u32,
     /// The chunks that have any of the rows.
     steps: Vec<Step>,
 }
@@ -192,67 +193,34 @@ impl Point<'_> {
                 Err(defect) => defect,
             },
         };
-        self.catalog.known.graph.borrow_mut().add_defect(
-            self.state.timeline(),
-            step.name,
-            defect.clone(),
-        );
+        self.reader.add_chunk_defect(self.state.timeline(), step.name, defect.clone());
         Ok(Err(defect))
     }
-}
 
-impl Archive {
-    /// Passes each row of the state at `point` to `take`.
-    pub(crate) async fn replay(
-        &self,
-        point: &Point<'_>,
-        mut take: impl FnMut(Row),
-    ) -> Result<Plan, ArchiveError> {
+    /// Passes each row of this state to `take`.
+    pub(crate) async fn replay(&self, mut take: impl FnMut(Row)) -> Result<Plan, ArchiveError> {
         let mut report = Report::silent();
-        let plan = self.plan(point, &mut report).await?;
+        let plan = self.plan(&mut report).await?;
         let (sender, mut parts) = mpsc::channel::<Vec<Row>>(1);
         let taking = async {
             while let Some(rows) = parts.recv().await {
                 rows.into_iter().for_each(&mut take);
             }
         };
-        join(self.read_rows(point, &plan, sender, &mut *report.written), taking).await.0?;
+        join(self.read_rows(&plan, sender, &mut *report.written), taking).await.0?;
         Ok(plan)
     }
 
-    /// Computes the signature of a revision from the rows.
-    pub(super) async fn replayed_signature(
-        &self,
-        timeline: TimelineId,
-        revision: i64,
-    ) -> Result<Signature, ArchiveError> {
-        let catalog = self.catalog().await?;
-        let point = self.locate(&catalog, Target::Revision(revision), Some(timeline)).await?;
-        let mut keys = LiveKeys::new();
-        let take = |row: Row| {
-            if let Some(key) = stored::key(&row.stored).filter(|_| !row.key.is_tombstone()) {
-                keys.set(&key, Some(&row.stored));
-            }
-        };
-        let Plan { base, fingerprint, .. } = self.replay(&point, take).await?;
-        Ok(Signature { fingerprint, keys: keys.digest(), users: base.users_digest })
-    }
-
     /// Runs the first pass. Each defect on the way makes the planner look for another path.
-    pub(super) async fn plan(
-        &self,
-        point: &Point<'_>,
-        report: &mut Report,
-    ) -> Result<Plan, ArchiveError> {
-        let known = &point.catalog.known;
+    pub(super) async fn plan(&self, report: &mut Report) -> Result<Plan, ArchiveError> {
+        let reader = &self.reader;
         loop {
-            let Some(path) = self.ask(known, |graph| graph.plan(point.state, ANY_BASE)).await?
-            else {
-                return Err(self.unreachable(point.catalog, point.state).await?);
+            let Some(path) = reader.ask(|graph| graph.plan(self.state, ANY_BASE)).await? else {
+                return Err(reader.ask(|graph| graph.unreachable(self.state)).await?);
             };
-            let was_read = known.graph.borrow().facts[&path.base].is_read;
-            let followed = match self.open(known, &path.base, &mut *report.downloaded).await? {
-                Ok(base) if was_read => self.follow(point, path, base, report).await?,
+            let was_read = reader.graph().facts[&path.base].is_read;
+            let followed = match reader.open(&path.base, &mut *report.downloaded).await? {
+                Ok(base) if was_read => self.follow(path, base, report).await?,
                 // The planner has yet to compare the signature of this base.
                 Ok(_) => continue,
                 Err(defect) => Err(defect),
@@ -266,23 +234,23 @@ impl Archive {
 
     async fn follow(
         &self,
-        point: &Point<'_>,
         path: Path,
         base: Arc<Snapshot>,
         report: &mut Report,
     ) -> Result<Result<Plan, Defect>, ArchiveError> {
-        let signature = point.catalog.known.graph.borrow().facts[&path.base].signature;
-        let mut keys = Keys::of_base(&base, signature, point.revision)?;
+        let signature = self.reader.graph().facts[&path.base].signature;
+        let mut keys = Keys::of_base(&base, signature, self.revision)?;
         let start = keys.revision;
-        let read =
-            async |step: Step| (step, self.chunk(point.state.timeline(), step.name, false).await);
+        let read = async |step: Step| {
+            (step, self.reader.archive.chunk(self.state.timeline(), step.name, false).await)
+        };
         let mut chunks = stream::iter(path.steps.clone()).map(read).buffered(READS_IN_FLIGHT);
         while let Some((step, chunk)) = chunks.next().await {
-            match point.check_step(step, chunk, keys.signature)? {
+            match self.check_step(step, chunk, keys.signature)? {
                 Ok(chunk) => keys.apply(&chunk, step.last),
                 Err(defect) => return Ok(Err(defect)),
             }
-            (report.replayed)((keys.revision - start) as u64, (point.revision - start) as u64);
+            (report.replayed)((keys.revision - start) as u64, (self.revision - start) as u64);
         }
         Ok(Ok(Plan::new(base, keys, path.steps)))
     }
@@ -290,7 +258,6 @@ impl Archive {
     /// Runs the second pass. Ends early without an error if the writer has failed.
     pub(super) async fn read_rows(
         &self,
-        point: &Point<'_>,
         plan: &Plan,
         sender: mpsc::Sender<Vec<Row>>,
         progress: &mut Progress,
@@ -309,8 +276,9 @@ impl Archive {
                 return Ok(());
             }
         }
-        let read =
-            async |step: Step| (step, self.chunk(point.state.timeline(), step.name, true).await);
+        let read = async |step: Step| {
+            (step, self.reader.archive.chunk(self.state.timeline(), step.name, true).await)
+        };
         let steps = plan.steps.iter().copied();
         let mut chunks = stream::iter(steps).map(read).buffered(READS_IN_FLIGHT);
         while let Some((step, chunk)) = chunks.next().await {

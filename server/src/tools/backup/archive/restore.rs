@@ -9,34 +9,34 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use super::error::ArchiveError;
+use super::point::Point;
 use super::replay::Report;
-use super::target::Point;
-use super::{Archive, ArchiveError, blocking};
+use super::store::blocking;
 use crate::logic::mvcc::Row;
 use crate::logic::state_machine::{Table, TableRow};
 use crate::member::runtime::Setup;
 use crate::storage::etcd::{lease_record, read_users};
 use crate::storage::state::{StatePart, StateReceiver};
 use crate::tools::backup::restore::{
-    Checksum, Extent, PARTS_AHEAD, ROWS_PER_PART, check_empty, create_member,
+    BackupRestoreError, Checksum, Extent, PARTS_AHEAD, ROWS_PER_PART, RestoreTerms, Restored,
+    check_empty, create_member,
 };
-use crate::tools::backup::{BackupRestoreError, RestoreTerms, Restored};
 
-impl Archive {
-    /// Creates the member of `setup` with the state at `point`.
+impl Point<'_> {
+    /// Creates the member of `setup` with this state.
     pub(crate) async fn restore(
         &self,
-        point: &Point<'_>,
         setup: Setup,
         options: RestoreTerms,
         mut report: Report,
     ) -> Result<Restored, ArchiveError> {
         check_empty(&setup)?;
-        let mut plan = self.plan(point, &mut report).await?;
+        let mut plan = self.plan(&mut report).await?;
         plan.users_note.iter().for_each(|note| (report.noted)(note));
         let (users, leases) = (read_users(&plan.base.image)?, std::mem::take(&mut plan.leases));
         let users = options.admit(users)?;
-        let (revision, size_bytes, count) = (point.revision, plan.size_bytes, plan.rows.len());
+        let (revision, size_bytes, count) = (self.revision, plan.size_bytes, plan.rows.len());
         let extent = Extent {
             revision,
             compact_scheduled: revision,
@@ -59,7 +59,7 @@ impl Archive {
                 }
             })
         });
-        let reading = self.read_rows(point, &plan, sender, &mut *report.written);
+        let reading = self.read_rows(&plan, sender, &mut *report.written);
         let (read, written) = tokio::join!(reading, writing);
         read?;
         Ok(written?)

@@ -5,7 +5,7 @@
 //! after                                [saved] .....
 //! ```
 //!
-//! [`roots`](super::roots) proposes victims, and the [`gate`](super::gate) approves them. The command announces the
+//! The model's `roots` proposes victims, and its `gate` approves them. The command announces the
 //! victims, lists the archive again, and repeats both steps. It deletes only objects that both rounds have approved.
 //!
 //! The order is: copies, the snapshot, the archiver's older bases, chunks, the link to the snapshot, and notes. So a
@@ -19,34 +19,40 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 
-use super::gate::{Garbage, Victims};
-use super::graph::{Defect, Graph};
-use super::notes::{NOTES, Victim};
-use super::roots::Policy;
-use super::signature::UNKNOWN;
-use super::{Archive, ArchiveError, BaseName, Catalog, End, MARKER, Note, OrderName, TimelineId};
+use super::error::ArchiveError;
+use super::format::{BaseName, End, NOTES, Note, OrderName, TimelineId, Victim};
+use super::model::{Answer, Defect, Garbage, Graph, Loss, Policy, Victims};
+use super::reader::Reader;
+use super::store::{Archive, MARKER};
 use crate::tools::backup::location::{LocationError, StoreRefusal};
 
 /// The repetitions of a review for snapshots that are saved and deleted meanwhile.
 const SPARE_ATTEMPTS: usize = 5;
 
-/// The objects that may go with a snapshot.
+/// The deletion of a snapshot, and of the objects that may go with it.
+pub(crate) struct Expiry<'a> {
+    archive: &'a Archive,
+    /// The last listing. It is empty unless the archive knows the snapshot.
+    graph: Graph,
+    review: Review,
+    /// The announcements of this command.
+    notes: Vec<Note>,
+    /// The notes from before the last listing. A later announcement may name an object that the listing lacks.
+    earlier: Vec<Note>,
+}
+
+/// The decision for one listing.
 #[derive(Default)]
-pub(crate) struct Expiry {
-    catalog: Catalog,
+struct Review {
     garbage: Garbage,
     /// The timelines that have no root.
     ended: BTreeSet<TimelineId>,
     /// The number of the snapshot's note, if history expires with the snapshot.
     sequence: Option<u64>,
-    /// The announcements of this command.
-    notes: Vec<Note>,
-    /// The notes from before the catalog's listing. A later announcement may name an object that the listing lacks.
-    earlier: Vec<Note>,
     /// The reasons why history stays, and the defects that were found.
-    pub(crate) warnings: Vec<String>,
+    warnings: Vec<String>,
     /// The older snapshots for which the history stays, each under the position of its warning.
-    pub(crate) older: BTreeMap<usize, String>,
+    older: BTreeMap<usize, String>,
 }
 
 /// The objects that were deleted besides the snapshot.
@@ -56,258 +62,251 @@ pub(crate) struct Deleted {
     pub(crate) chunks: usize,
 }
 
-impl Archive {
+impl<'a> Expiry<'a> {
     /// Prepares the deletion of the snapshot at a relative location. Afterwards the caller may delete that snapshot.
-    pub(crate) async fn expire(&self, relative: &str, random: u32) -> Result<Expiry, ArchiveError> {
+    pub(crate) async fn prepare(
+        archive: &'a Archive,
+        relative: &str,
+        random: u32,
+    ) -> Result<Self, ArchiveError> {
         // Find the victims.
-        let catalog = match self.catalog().await {
-            Err(ArchiveError::Absent(_)) => return self.expire_without_marker().await,
-            catalog => catalog?,
+        let reader = match Reader::list(archive).await {
+            Err(ArchiveError::Absent(_)) => return Self::without_marker(archive).await,
+            reader => reader?,
         };
-        let links = self.links_to(&catalog, relative).await?;
+        let links = links_to(&reader, relative).await?;
         if links.is_empty() {
-            return self.expire_without_link(catalog, relative).await;
+            return Self::without_link(&reader, relative).await;
         }
-        let announced = announced_in(&catalog.listing.notes, random, &links);
-        let first = self.review(catalog, &links, &announced, None).await?;
+        let announced = announced_in(&reader.outline().listing.notes, random, &links);
+        let first = review(&reader, &links, &announced, None).await?.garbage;
 
         // Announce them, and check them again.
         let notes: Vec<Note> =
-            first.garbage.victims().iter().map(|it| Note::Delete(random, it)).collect();
+            first.victims().iter().map(|victim| Note::Delete(random, victim)).collect();
         let confirmed = async {
-            let is_announced = self.announce(&notes).await?;
-            let mut expiry = self.review_again(first, &links, random, is_announced).await?;
-            self.store_copies(&mut expiry).await.map(|()| expiry)
+            let is_announced = announce(archive, &notes).await?;
+            let mut expiry =
+                Self::review_again(reader, &first, &links, random, is_announced).await?;
+            store_copies(archive, &mut expiry.review).await.map(|()| expiry)
         };
         match confirmed.await {
-            Ok(expiry) => Ok(Expiry { notes, ..expiry }),
+            Ok(expiry) => Ok(Self { notes, ..expiry }),
             Err(error) => {
                 // No delete was sent. A note that stays only makes other commands keep more.
-                let _ = self.folder.delete(notes.iter().map(Note::path).collect()).await;
+                let _ = archive.folder.delete(notes.iter().map(Note::path).collect()).await;
                 Err(error)
             }
         }
     }
 
-    /// Returns the links to a location. Without an intact link, looks for a corrupt one.
-    async fn links_to(
-        &self,
-        catalog: &Catalog,
-        relative: &str,
-    ) -> Result<BTreeSet<BaseName>, ArchiveError> {
-        let facts = catalog.known.graph.borrow().facts.clone();
-        let intact = facts.iter().filter(|(_, it)| it.location.as_deref() == Some(relative));
-        let mut links: BTreeSet<BaseName> = intact.map(|(link, _)| *link).collect();
-        let mut unreadable = None;
-        for (link, facts) in
-            facts.iter().filter(|(link, it)| link.is_saved && it.location.is_none())
-        {
-            match &facts.defect {
-                _ if !links.is_empty() => break,
-                Some(Defect::Corrupt(_)) if self.has_led_to(link, relative).await? => {
-                    links.extend([*link])
-                }
-                Some(Defect::Unreadable(error)) => unreadable = Some(error.clone()),
-                _ => {}
-            }
-        }
-        match unreadable.filter(|_| links.is_empty()) {
-            // That link may lead to this snapshot, and a root may need both.
-            Some(error) if self.folder.size(relative).await?.is_some() => {
-                Err(ArchiveError::Known(error))
-            }
-            _ => Ok(links),
-        }
+    fn of_nothing(archive: &'a Archive, warnings: Vec<String>) -> Self {
+        let review = Review { warnings, ..Review::default() };
+        Self { archive, graph: Graph::default(), review, notes: Vec::new(), earlier: Vec::new() }
     }
 
     /// Without a link, the archive may have been moved away from its snapshots. They still need their chunks.
-    async fn expire_without_link(
-        &self,
-        catalog: Catalog,
-        relative: &str,
-    ) -> Result<Expiry, ArchiveError> {
-        let mut warnings = self.note_defects(&catalog, &BTreeSet::new()).await;
-        if self.folder.size(relative).await?.is_some() {
+    async fn without_link(reader: &Reader<'a>, relative: &str) -> Result<Self, ArchiveError> {
+        let mut warnings = note_defects(reader, &BTreeSet::new()).await;
+        if reader.archive.folder.size(relative).await?.is_some() {
             let warning = "no history expires, because the archive has no link to this snapshot";
             warnings.push(format!("{warning}; save snapshots with --archive"));
         }
-        Ok(Expiry { warnings, ..Expiry::default() })
+        Ok(Self::of_nothing(reader.archive, warnings))
     }
 
-    async fn expire_without_marker(&self) -> Result<Expiry, ArchiveError> {
+    async fn without_marker(archive: &'a Archive) -> Result<Self, ArchiveError> {
         // A directory that does not exist cannot be listed.
-        if self.listing().await.is_ok_and(|listing| !listing.bases.is_empty()) {
+        if archive.listing().await.is_ok_and(|listing| !listing.bases.is_empty()) {
             return Err(ArchiveError::Refused(format!(
                 "nothing was deleted, because its object {MARKER} is missing; an archiver or `save --archive` \
-                 writes that object again"
+             writes that object again"
             )));
         }
-        let warnings = vec![format!("no history expires, because {self} is not an archive")];
-        Ok(Expiry { warnings, ..Expiry::default() })
-    }
-
-    /// Returns false if the target takes no writes.
-    async fn announce(&self, notes: &[Note]) -> Result<bool, ArchiveError> {
-        for note in notes {
-            match self.add_note(note).await {
-                Err(ArchiveError::Location(error)) if takes_no_writes(&error) => return Ok(false),
-                added => added?,
-            }
-        }
-        Ok(true)
+        let warnings = vec![format!("no history expires, because {archive} is not an archive")];
+        Ok(Self::of_nothing(archive, warnings))
     }
 
     async fn review_again(
-        &self,
-        first: Expiry,
+        mut reader: Reader<'a>,
+        first: &Garbage,
         links: &BTreeSet<BaseName>,
         random: u32,
         is_announced: bool,
-    ) -> Result<Expiry, ArchiveError> {
-        let Expiry { mut catalog, garbage, .. } = first;
+    ) -> Result<Self, ArchiveError> {
+        let archive = reader.archive;
         // Each other snapshot can cause one repetition.
-        for _ in 0..SPARE_ATTEMPTS + catalog.snapshots.len() {
+        let attempts = SPARE_ATTEMPTS + reader.outline().listing.links().count();
+        for _ in 0..attempts {
             // A command removes its notes last. So each of its victims is either announced here, or not listed below.
-            let earlier = self.list(NOTES, "", Note::parse).await?;
+            let earlier = archive.list(NOTES, "", Note::parse).await?;
             let mut announced = announced_in(&earlier, random, links);
-            let graph = std::mem::take(&mut catalog).known.graph.into_inner();
-            catalog = self.catalog_after(graph).await?;
+            reader = reader.list_again().await?;
+            let listing = reader.outline().listing.clone();
             let (older, newer): (Vec<&BaseName>, Vec<&BaseName>) =
-                (catalog.listing.links().filter(|it| !links.contains(it)))
+                (listing.links().filter(|it| !links.contains(it)))
                     .partition(|it| links.iter().all(|own| it.timeline < own.timeline));
             // The full target takes no copy either, so a command that needs one fails.
-            if !is_announced && garbage.copies().is_empty() && !newer.is_empty() {
+            if !is_announced && first.copies().is_empty() && !newer.is_empty() {
                 announced.bases.extend(older);
             }
-            let listed =
-                catalog.listing.links().filter(|link| links.contains(link)).copied().collect();
-            let expiry = self.review(catalog, &listed, &announced, Some(garbage.victims())).await?;
+            let listed = listing.links().filter(|link| links.contains(link)).copied().collect();
+            let review = review(&reader, &listed, &announced, Some(first.victims())).await?;
 
             // Another command may have replaced its snapshot by a copy since the listing. The review then had neither.
-            let known = &expiry.catalog.listing.bases;
+            let known = &listing.bases;
             let is_new_copy = |base: &BaseName| {
                 let mut links = known.iter().chain(&announced.bases).filter(|it| it.is_saved);
                 !known.contains(base) && links.any(|link| link.copy_in(base.timeline) == *base)
             };
-            if !self.listing().await?.bases.iter().any(is_new_copy) {
-                return Ok(Expiry { earlier, ..expiry });
+            if !archive.listing().await?.bases.iter().any(is_new_copy) {
+                return Ok(Self {
+                    archive,
+                    graph: reader.into_graph(),
+                    review,
+                    notes: Vec::new(),
+                    earlier,
+                });
             }
-            catalog = expiry.catalog;
         }
         Err(ArchiveError::Refused("new bases keep appearing; repeat the command".to_owned()))
     }
 
-    /// Proposes and approves the victims for one listing, within the `limit` of an earlier round.
-    async fn review(
-        &self,
-        catalog: Catalog,
-        links: &BTreeSet<BaseName>,
-        announced: &Victims,
-        limit: Option<&Victims>,
-    ) -> Result<Expiry, ArchiveError> {
-        catalog.check_key()?;
-        // Another command may have deleted the same snapshot.
-        let Some(&deleted) = links.iter().max_by_key(|link| link.timeline) else {
-            return Ok(Expiry { catalog, ..Expiry::default() });
-        };
-        let link = super::usable(self.link(&deleted).await)?;
-        let is_ranked = !link.is_ok_and(|link| link.keys_digest == UNKNOWN);
-        let lineages = self.lineages(&catalog).await?;
-        let policy = Policy {
-            catalog: &catalog,
-            links,
-            deleted,
-            is_ranked,
-            former: lineages.former(),
-            announced,
-        };
-        let approve = |graph: &Graph| {
-            let mut proposal = policy.propose(graph)?;
-            limit.into_iter().for_each(|limit| proposal.victims.restrict_to(limit));
-            let kept = policy.kept(graph)?;
-            Ok(graph.approve(&proposal)?.map(|garbage| {
-                let mut expiry = Expiry { garbage, ..Expiry::default() };
-                if policy.expires_history(&kept) {
-                    expiry.sequence = graph.sequence(&End::Base(deleted));
-                    expiry.ended.extend(
-                        proposal.floors.iter().filter(|it| *it.1 == i64::MAX).map(|it| *it.0),
-                    );
-                }
-                expiry.explain(graph, &policy, &kept);
-                expiry
-            }))
-        };
-        let mut expiry = self.ask(&catalog.known, approve).await?.map_err(ArchiveError::Known)?;
-        let loss = self.loss(&policy, &lineages, &expiry.garbage).await?;
-        if loss.is_some() || limit.is_some() {
-            let defects = self.note_defects(&catalog, links).await;
-            if let Some(loss) = loss {
-                return Err(loss.refusal(&defects));
-            }
-            expiry.warnings.extend(defects);
-        }
-        Ok(Expiry { catalog, ..expiry })
+    /// Whether the archive knows the snapshot.
+    pub(crate) fn has_link(&self) -> bool {
+        !self.notes.is_empty()
     }
 
-    /// Returns the defects of the other bases. Notes the corrupt bases, so that `status` and the archiver learn of them.
-    async fn note_defects(&self, catalog: &Catalog, links: &BTreeSet<BaseName>) -> Vec<String> {
-        let facts = catalog.known.graph.borrow().facts.clone();
-        let mut warnings = Vec::new();
-        for (base, facts) in facts.into_iter().filter(|(base, _)| !links.contains(base)) {
-            let Some(Defect::Corrupt(defect)) = facts.defect else { continue };
-            warnings.push(defect);
-            if !catalog.listing.has(Note::Base(base)) {
-                warnings
-                    .extend(self.add_note(&Note::Base(base)).await.err().map(|it| it.to_string()));
-            }
-        }
-        warnings
-    }
-
-    async fn store_copies(&self, expiry: &mut Expiry) -> Result<(), ArchiveError> {
-        for (link, timeline) in expiry.garbage.copies() {
-            let copy = link.copy_in(*timeline);
-            let (snapshot, _) = self.open_base(link).await?;
-            self.add_base_with(self.keys_for_copies().await?, &copy, &snapshot).await?;
-            drop(snapshot);
-            self.open_base(&copy).await?;
-            expiry.warnings.push(format!(
-                "no other intact base leads to revision {}, so the archive keeps a copy of the snapshot",
-                link.identity.revision
-            ));
-        }
-        Ok(())
+    /// Returns the reasons why history stays, and the defects. A reason may come with the older snapshot that it names.
+    pub(crate) fn warnings(&self) -> impl ExactSizeIterator<Item = (&String, Option<&String>)> {
+        let Review { warnings, older, .. } = &self.review;
+        warnings.iter().enumerate().map(|(position, text)| (text, older.get(&position)))
     }
 
     /// Deletes the expired objects, once the snapshot is gone.
-    pub(crate) async fn delete(&self, expiry: &Expiry) -> Result<Deleted, ArchiveError> {
-        let victims = expiry.garbage.victims();
+    pub(crate) async fn delete(&self) -> Result<Deleted, ArchiveError> {
+        let folder = &self.archive.folder;
+        let victims = self.review.garbage.victims();
         let paths = |is_saved: bool| -> Vec<String> {
             victims.bases.iter().filter(|it| it.is_saved == is_saved).map(BaseName::path).collect()
         };
         let mut deleted = Deleted { bases: paths(false).len(), chunks: 0 };
-        self.folder.delete(paths(false)).await?;
+        folder.delete(paths(false)).await?;
         let mut result = Ok(());
-        for (id, chunks) in expiry.catalog.chunks() {
+        for (id, chunks) in self.graph.outline.chunks() {
             let expired = chunks.iter().filter(|chunk| chunk.last < victims.cut(id));
             let expired: Vec<String> = expired.map(|chunk| chunk.path(id)).collect();
             deleted.chunks += expired.len();
-            result = result.and(self.folder.delete(expired).await);
+            result = result.and(folder.delete(expired).await);
         }
         result?;
-        let ends = expiry.remaining_ends();
-        self.folder.delete(expiry.emptied_timelines(&ends)).await?;
-        self.folder.delete(paths(true)).await?;
-        self.folder.delete(expiry.outdated_notes(&ends).iter().map(Note::path).collect()).await?;
-        self.folder.remove_leftovers();
+        let ends = self.remaining_ends();
+        folder.delete(self.emptied_timelines(&ends)).await?;
+        folder.delete(paths(true)).await?;
+        folder.delete(self.outdated_notes(&ends).iter().map(Note::path).collect()).await?;
+        folder.remove_leftovers();
         Ok(deleted)
+    }
+
+    fn remaining_ends(&self) -> Vec<End> {
+        let victims = self.review.garbage.victims();
+        let mut ends = self.graph.ends.clone();
+        ends.retain(|end| match end {
+            End::Base(base) => !victims.bases.contains(base),
+            End::Chunk(id, chunk) => chunk.last >= victims.cut(*id),
+        });
+        ends.extend(
+            self.review.garbage.copies().iter().map(|(link, id)| End::Base(link.copy_in(*id))),
+        );
+        ends
+    }
+
+    fn emptied_timelines(&self, ends: &[End]) -> Vec<String> {
+        let mut remaining_clusters = BTreeSet::new();
+        let mut emptied = Vec::new();
+        for name in &self.graph.outline.listing.timelines {
+            // The object of a break is the only record that an earlier timeline has another lineage.
+            let parts_lineages =
+                name.reason.is_break() && remaining_clusters.contains(&name.cluster);
+            if !self.review.ended.contains(&name.id)
+                || ends.iter().any(|end| end.timeline() == name.id)
+            {
+                remaining_clusters.insert(name.cluster);
+            } else if !parts_lineages {
+                emptied.push(name.path());
+            }
+        }
+        emptied
+    }
+
+    /// Returns the notes that have lost their meaning, including the announcements of killed commands.
+    fn outdated_notes(&self, ends: &[End]) -> BTreeSet<Note> {
+        let victims = self.review.garbage.victims();
+        let notes = &self.graph.outline.listing.notes;
+        let first_chunk = |id: TimelineId| {
+            let own = self.graph.outline.chunks().filter(|it| it.0 == id).flat_map(|it| it.1);
+            own.map(|chunk| chunk.last).filter(|last| *last >= victims.cut(id)).min()
+        };
+        // A newer note may come from a writer whose first object is still on its way.
+        let is_spent = |note: &OrderName| {
+            let mut own = notes
+                .iter()
+                .filter_map(Note::order)
+                .filter(|it| it.writer == note.writer && it.writer != 0);
+            let is_between = own.clone().any(|it| it < *note) && own.any(|it| it > *note);
+            Some(note.sequence) <= self.review.sequence
+                && (is_between || !ends.iter().any(|end| note.is_from_writer_of(end)))
+        };
+        let is_outdated = |note: &&Note| match note {
+            Note::Base(base) | Note::Delete(_, Victim::Base(base)) => {
+                !ends.contains(&End::Base(*base))
+            }
+            Note::Chunk(id, chunk) => chunk.last < victims.cut(*id) || first_chunk(*id).is_none(),
+            Note::Delete(_, Victim::Chunks(id, below)) => {
+                first_chunk(*id).is_none_or(|last| last >= *below)
+            }
+            Note::Clock(id, _) => ends.iter().all(|end| end.timeline().rank() >= id.rank()),
+            Note::Order(note) => is_spent(note),
+        };
+        let earlier = notes
+            .iter()
+            .filter(|note| !matches!(note, Note::Delete(..)) || self.earlier.contains(note));
+        let of_victims = victims.bases.iter().filter(|base| self.graph.defect(base).is_some());
+        earlier
+            .filter(is_outdated)
+            .chain(&self.notes)
+            .copied()
+            .chain(of_victims.map(|it| Note::Base(*it)))
+            .collect()
     }
 }
 
-impl Expiry {
-    /// Whether the archive knows the snapshot.
-    pub(crate) fn has_link(&self) -> bool {
-        !self.notes.is_empty()
+impl Review {
+    /// Proposes and approves the victims for one listing, within the `limit` of an earlier round.
+    fn of(
+        graph: &Graph,
+        links: &BTreeSet<BaseName>,
+        announced: &Victims,
+        limit: Option<&Victims>,
+    ) -> Answer<Result<Self, Loss>> {
+        graph.outline.check_key()?;
+        // Another command may have deleted the same snapshot.
+        let Some(policy) = Policy::new(graph, links, announced)? else {
+            return Ok(Ok(Self::default()));
+        };
+        let mut proposal = policy.propose()?;
+        limit.into_iter().for_each(|limit| proposal.victims.restrict_to(limit));
+        let kept = policy.kept()?;
+        Ok(graph.approve(&proposal)?.map(|garbage| {
+            let mut review = Self { garbage, ..Self::default() };
+            if policy.expires_history(&kept) {
+                review.sequence = graph.sequence(&End::Base(policy.deleted));
+                let ended = proposal.floors.iter().filter(|(_, floor)| **floor == i64::MAX);
+                review.ended.extend(ended.map(|(id, _)| *id));
+            }
+            review.explain(graph, &policy, &kept);
+            review
+        }))
     }
 
     /// Adds the reason why no history expires.
@@ -340,77 +339,91 @@ impl Expiry {
             None => format!("the history stays for the unreadable link {}; once its snapshot is gone, delete that object", link.path()),
         });
     }
+}
 
-    fn remaining_ends(&self) -> Vec<End> {
-        let victims = self.garbage.victims();
-        let mut ends = self.catalog.known.graph.borrow().ends.clone();
-        ends.retain(|end| match end {
-            End::Base(base) => !victims.bases.contains(base),
-            End::Chunk(id, chunk) => chunk.last >= victims.cut(*id),
-        });
-        ends.extend(self.garbage.copies().iter().map(|(link, id)| End::Base(link.copy_in(*id))));
-        ends
-    }
-
-    fn emptied_timelines(&self, ends: &[End]) -> Vec<String> {
-        let mut remaining_clusters = BTreeSet::new();
-        let mut emptied = Vec::new();
-        for name in &self.catalog.listing.timelines {
-            // The object of a break is the only record that an earlier timeline has another lineage.
-            let parts_lineages =
-                name.reason.is_break() && remaining_clusters.contains(&name.cluster);
-            if !self.ended.contains(&name.id) || ends.iter().any(|end| end.timeline() == name.id) {
-                remaining_clusters.insert(name.cluster);
-            } else if !parts_lineages {
-                emptied.push(name.path());
-            }
+/// Makes a [`Review`]. Notes the defects that it has found, if it is the last one.
+async fn review(
+    reader: &Reader<'_>,
+    links: &BTreeSet<BaseName>,
+    announced: &Victims,
+    limit: Option<&Victims>,
+) -> Result<Review, ArchiveError> {
+    match reader.ask(|graph| Review::of(graph, links, announced, limit)).await? {
+        Ok(review) if limit.is_none() => Ok(review),
+        Ok(mut review) => {
+            review.warnings.extend(note_defects(reader, links).await);
+            Ok(review)
         }
-        emptied
+        Err(loss) => Err(loss.refusal(&note_defects(reader, links).await)),
     }
+}
 
-    /// Returns the notes that have lost their meaning, including the announcements of killed commands.
-    fn outdated_notes(&self, ends: &[End]) -> BTreeSet<Note> {
-        let victims = self.garbage.victims();
-        let notes = &self.catalog.listing.notes;
-        let first_chunk = |id: TimelineId| {
-            let own = self.catalog.chunks().filter(|it| it.0 == id).flat_map(|it| it.1);
-            own.map(|chunk| chunk.last).filter(|last| *last >= victims.cut(id)).min()
-        };
-        // A newer note may come from a writer whose first object is still on its way.
-        let is_spent = |note: &OrderName| {
-            let mut own = notes
-                .iter()
-                .filter_map(Note::order)
-                .filter(|it| it.writer == note.writer && it.writer != 0);
-            let is_between = own.clone().any(|it| it < *note) && own.any(|it| it > *note);
-            Some(note.sequence) <= self.sequence
-                && (is_between || !ends.iter().any(|end| note.is_from_writer_of(end)))
-        };
-        let is_outdated = |note: &&Note| match note {
-            Note::Base(base) | Note::Delete(_, Victim::Base(base)) => {
-                !ends.contains(&End::Base(*base))
+/// Returns the links to a location. Without an intact link, looks for a corrupt one.
+async fn links_to(reader: &Reader<'_>, relative: &str) -> Result<BTreeSet<BaseName>, ArchiveError> {
+    let archive = reader.archive;
+    let facts = reader.graph().facts.clone();
+    let intact = facts.iter().filter(|(_, it)| it.location.as_deref() == Some(relative));
+    let mut links: BTreeSet<BaseName> = intact.map(|(link, _)| *link).collect();
+    let mut unreadable = None;
+    for (link, facts) in facts.iter().filter(|(link, it)| link.is_saved && it.location.is_none()) {
+        match &facts.defect {
+            _ if !links.is_empty() => break,
+            Some(Defect::Corrupt(_)) if archive.has_led_to(link, relative).await? => {
+                links.extend([*link])
             }
-            Note::Chunk(id, chunk) => chunk.last < victims.cut(*id) || first_chunk(*id).is_none(),
-            Note::Delete(_, Victim::Chunks(id, below)) => {
-                first_chunk(*id).is_none_or(|last| last >= *below)
-            }
-            Note::Clock(id, _) => ends.iter().all(|end| end.timeline().rank() >= id.rank()),
-            Note::Order(note) => is_spent(note),
-        };
-        let earlier = notes
-            .iter()
-            .filter(|note| !matches!(note, Note::Delete(..)) || self.earlier.contains(note));
-        let of_victims = victims
-            .bases
-            .iter()
-            .filter(|base| self.catalog.known.graph.borrow().defect(base).is_some());
-        earlier
-            .filter(is_outdated)
-            .chain(&self.notes)
-            .copied()
-            .chain(of_victims.map(|it| Note::Base(*it)))
-            .collect()
+            Some(Defect::Unreadable(error)) => unreadable = Some(error.clone()),
+            _ => {}
+        }
     }
+    match unreadable.filter(|_| links.is_empty()) {
+        // That link may lead to this snapshot, and a root may need both.
+        Some(error) if archive.folder.size(relative).await?.is_some() => {
+            Err(ArchiveError::Known(error))
+        }
+        _ => Ok(links),
+    }
+}
+
+/// Returns false if the target takes no writes.
+async fn announce(archive: &Archive, notes: &[Note]) -> Result<bool, ArchiveError> {
+    for note in notes {
+        match archive.add_note(note).await {
+            Err(ArchiveError::Location(error)) if takes_no_writes(&error) => return Ok(false),
+            added => added?,
+        }
+    }
+    Ok(true)
+}
+
+/// Returns the defects of the other bases. Notes the corrupt bases, so that `status` and the archiver learn of them.
+async fn note_defects(reader: &Reader<'_>, links: &BTreeSet<BaseName>) -> Vec<String> {
+    let facts = reader.graph().facts.clone();
+    let mut warnings = Vec::new();
+    for (base, facts) in facts.into_iter().filter(|(base, _)| !links.contains(base)) {
+        let Some(Defect::Corrupt(defect)) = facts.defect else { continue };
+        warnings.push(defect);
+        if !reader.outline().listing.has(Note::Base(base)) {
+            warnings.extend(
+                reader.archive.add_note(&Note::Base(base)).await.err().map(|it| it.to_string()),
+            );
+        }
+    }
+    warnings
+}
+
+async fn store_copies(archive: &Archive, review: &mut Review) -> Result<(), ArchiveError> {
+    for (link, timeline) in review.garbage.copies() {
+        let copy = link.copy_in(*timeline);
+        let (snapshot, _) = archive.open_base(link).await?;
+        archive.add_base_with(archive.keys_for_copies().await?, &copy, &snapshot).await?;
+        drop(snapshot);
+        archive.open_base(&copy).await?;
+        review.warnings.push(format!(
+            "no other intact base leads to revision {}, so the archive keeps a copy of the snapshot",
+            link.identity.revision
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the victims of other commands. Two deletions of one snapshot both keep a copy if a root needs that snapshot.

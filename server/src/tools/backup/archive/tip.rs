@@ -11,12 +11,16 @@
 use std::io::ErrorKind;
 use std::sync::Arc;
 
-use super::catalog::{Listing, Names};
-use super::signature::UNKNOWN;
-use super::{
-    Archive, ArchiveError, ChunkName, LiveKeys, Note, Reason, Seen, Signature, Snapshot, Span,
-    TimelineId, TimelineName, usable,
+use super::base::Snapshot;
+use super::error::{ArchiveError, usable};
+use super::format::{
+    ChunkName, Listing, LiveKeys, Names, Note, Reason, Seen, Signature, Span, TimelineId,
+    TimelineName, UNKNOWN,
 };
+use super::model::Target;
+use super::point::Point;
+use super::store::Archive;
+use crate::logic::mvcc::{Row, stored};
 use crate::tools::backup::location::LocationError;
 
 /// The end of the highest timeline that has any object.
@@ -67,33 +71,97 @@ pub(crate) struct Opening {
     pub(crate) latest_ms: i64,
 }
 
-impl Archive {
-    /// Lists the archive for `save --archive`, before its snapshot begins. Refuses a wrong use of keys.
-    pub(crate) async fn seen(&self) -> Result<Seen, ArchiveError> {
-        match self.check_writer().await {
-            // Reading the end shows whether the writer has the archive's key.
-            Ok(()) if !self.keyring.is_empty() => return Ok(self.ends().await?.seen),
-            // An archive that has lost its marker still has its ranks and its ends.
-            Ok(()) | Err(ArchiveError::Absent(_)) => {}
-            Err(error) => return Err(error),
+/// Lists the archive for `save --archive`, before its snapshot begins. Refuses a wrong use of keys.
+pub(crate) async fn list_for_save(archive: &Archive) -> Result<Seen, ArchiveError> {
+    match archive.check_writer().await {
+        // Reading the end shows whether the writer has the archive's key.
+        Ok(()) if !archive.keyring.is_empty() => return Ok(Ends::read(archive).await?.seen),
+        // An archive that has lost its marker still has its ranks and its ends.
+        Ok(()) | Err(ArchiveError::Absent(_)) => {}
+        Err(error) => return Err(error),
+    }
+    match archive.names().await {
+        // The first save creates the directory.
+        Err(ArchiveError::Location(LocationError::File { error, .. }))
+            if error.kind() == ErrorKind::NotFound =>
+        {
+            Ok(Names::default().seen())
         }
-        match self.names().await {
-            // The first save creates the directory.
-            Err(ArchiveError::Location(LocationError::File { error, .. }))
-                if error.kind() == ErrorKind::NotFound =>
-            {
-                Ok(Names::default().seen())
-            }
-            names => Ok(names?.seen()),
+        names => Ok(names?.seen()),
+    }
+}
+
+/// Returns the newest snapshot that was saved with a quorum since a timeline began, if it lies after `end`.
+async fn saved_beyond(
+    archive: &Archive,
+    listing: &Listing,
+    timeline: &TimelineName,
+    end: i64,
+) -> Result<Option<SavedState>, ArchiveError> {
+    let later = listing.bases.iter().filter(|base| {
+        let is_later = base.timeline.rank() > timeline.id.rank();
+        base.is_saved && base.cluster == timeline.cluster && is_later
+    });
+    let newest = later.max_by_key(|base| base.timeline);
+    let Some(base) = newest.filter(|base| base.identity.revision > end) else {
+        return Ok(None);
+    };
+    // A corrupt link proves nothing, and neither does a link of release 0.2.
+    let keys_digest = usable(archive.claimed_signature(base).await)?.unwrap_or_default().keys;
+    let state = SavedState { revision: base.identity.revision, keys_digest };
+    Ok((keys_digest != UNKNOWN).then_some(state))
+}
+
+async fn signature_at_end(
+    archive: &Archive,
+    id: TimelineId,
+    name: ChunkName,
+    is_stored: bool,
+) -> Result<Signature, ArchiveError> {
+    if is_stored {
+        let Ok(chunk) = usable(archive.chunk(id, name, false).await)? else {
+            return Ok(Signature::default());
+        };
+        let signature = chunk.signature(name.last);
+        if signature.keys != UNKNOWN {
+            return Ok(signature);
         }
     }
+    // A base has no signature in its name, and release 0.2 wrote none. A replay finds it.
+    match replayed_signature(archive, id, name.last).await {
+        Err(ArchiveError::Refused(_) | ArchiveError::Doubt(_)) => Ok(Signature::default()),
+        replayed => Ok(usable(replayed)?.unwrap_or_default()),
+    }
+}
 
+/// Computes the signature of a revision from the rows.
+async fn replayed_signature(
+    archive: &Archive,
+    timeline: TimelineId,
+    revision: i64,
+) -> Result<Signature, ArchiveError> {
+    let point = Point::find(archive, Target::Revision(revision), Some(timeline)).await?;
+    let mut keys = LiveKeys::new();
+    let take = |row: Row| {
+        if let Some(key) = stored::key(&row.stored).filter(|_| !row.key.is_tombstone()) {
+            keys.set(&key, Some(&row.stored));
+        }
+    };
+    let plan = point.replay(take).await?;
+    Ok(Signature {
+        fingerprint: plan.fingerprint,
+        keys: keys.digest(),
+        users: plan.base.users_digest,
+    })
+}
+
+impl Ends {
     /// Reads the end of the archive. The caller takes its snapshot afterwards, so the cluster has all archived revisions
     /// unless it was rolled back.
-    pub(crate) async fn ends(&self) -> Result<Ends, ArchiveError> {
-        let names = self.names().await?;
+    pub(crate) async fn read(archive: &Archive) -> Result<Self, ArchiveError> {
+        let names = archive.names().await?;
         let listing = &names.listing;
-        let mut ends = Ends { seen: names.seen(), ..Ends::default() };
+        let mut ends = Self { seen: names.seen(), ..Self::default() };
         for timeline in listing.timelines.iter().rev() {
             let mut bases = listing.bases.clone();
             bases.retain(|base| base.may_belong_to(timeline));
@@ -113,10 +181,10 @@ impl Archive {
             };
             let signature = match stored {
                 Some(name) if listing.has(Note::Chunk(timeline.id, name)) => Signature::default(),
-                _ => self.signature_at_end(timeline.id, chunk, stored.is_some()).await?,
+                _ => signature_at_end(archive, timeline.id, chunk, stored.is_some()).await?,
             };
             ends.tip = Some(Tip { timeline: *timeline, chunk, signature });
-            ends.saved = self.saved_beyond(listing, timeline, chunk.last).await?;
+            ends.saved = saved_beyond(archive, listing, timeline, chunk.last).await?;
             break;
         }
         let tip_id = ends.tip.map(|tip| tip.timeline.id);
@@ -127,51 +195,6 @@ impl Archive {
         Ok(ends)
     }
 
-    /// Returns the newest snapshot that was saved with a quorum since a timeline began, if it lies after `end`.
-    async fn saved_beyond(
-        &self,
-        listing: &Listing,
-        timeline: &TimelineName,
-        end: i64,
-    ) -> Result<Option<SavedState>, ArchiveError> {
-        let later = listing.bases.iter().filter(|base| {
-            let is_later = base.timeline.rank() > timeline.id.rank();
-            base.is_saved && base.cluster == timeline.cluster && is_later
-        });
-        let newest = later.max_by_key(|base| base.timeline);
-        let Some(base) = newest.filter(|base| base.identity.revision > end) else {
-            return Ok(None);
-        };
-        // A corrupt link proves nothing, and neither does a link of release 0.2.
-        let keys_digest = usable(self.claimed_signature(base).await)?.unwrap_or_default().keys;
-        let state = SavedState { revision: base.identity.revision, keys_digest };
-        Ok((keys_digest != UNKNOWN).then_some(state))
-    }
-
-    async fn signature_at_end(
-        &self,
-        id: TimelineId,
-        name: ChunkName,
-        is_stored: bool,
-    ) -> Result<Signature, ArchiveError> {
-        if is_stored {
-            let Ok(chunk) = usable(self.chunk(id, name, false).await)? else {
-                return Ok(Signature::default());
-            };
-            let signature = chunk.signature(name.last);
-            if signature.keys != UNKNOWN {
-                return Ok(signature);
-            }
-        }
-        // A base has no signature in its name, and release 0.2 wrote none. A replay finds it.
-        match self.replayed_signature(id, name.last).await {
-            Err(ArchiveError::Refused(_) | ArchiveError::Doubt(_)) => Ok(Signature::default()),
-            replayed => Ok(usable(replayed)?.unwrap_or_default()),
-        }
-    }
-}
-
-impl Ends {
     /// Compares a snapshot of the cluster with the archive. `forced` demands a new timeline.
     pub(crate) async fn compare(
         self,

@@ -4,13 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, stream};
 
-use super::chunk::{Chunk, extend_fingerprint};
-use super::head::Head;
-use super::planner::ANY_BASE;
-use super::timeline::Timeline;
-use super::{
-    Archive, ArchiveError, ChunkName, MISSING, NO_ROWS, Note, READS_IN_FLIGHT, Signature, usable,
-};
+use super::error::{ArchiveError, MISSING, usable};
+use super::format::{Chunk, ChunkName, NO_ROWS, Note, Signature, extend_fingerprint};
+use super::model::{ANY_BASE, Answer, Graph, Head, Scope, Timeline};
+use super::reader::Reader;
+use super::store::{Archive, READS_IN_FLIGHT};
 use crate::tools::backup::location::Progress;
 
 /// The result of a verification.
@@ -26,83 +24,91 @@ pub(crate) struct Findings {
     notes: BTreeSet<Note>,
 }
 
-impl Archive {
-    /// Calls `progress` with the number of objects that were read.
-    pub(crate) async fn verify(&self, progress: &mut Progress) -> Result<Findings, ArchiveError> {
-        let catalog = self.catalog().await?;
-        let mut findings = Findings::default();
-        let chunks: usize = catalog.timelines.iter().map(|timeline| timeline.chunks.len()).sum();
-        let bases = [&catalog.listing.bases[..], &catalog.listing.stale].concat();
-        let total = (bases.len() + chunks) as u64;
+/// Calls `progress` with the number of objects that were read.
+pub(crate) async fn verify(
+    archive: &Archive,
+    progress: &mut Progress,
+) -> Result<Findings, ArchiveError> {
+    let outline = Reader::list(archive).await?.outline().clone();
+    let mut findings = Findings::default();
+    let chunks: usize = outline.timelines.iter().map(|timeline| timeline.chunks.len()).sum();
+    let bases = outline.listing.all_bases();
+    let total = (bases.len() + chunks) as u64;
 
-        // Read each object. Retention may delete some of them meanwhile, which is no defect.
-        for base in &bases {
-            match usable(self.read_base(base, &mut |_, _| {}).await)? {
-                Ok(read) => findings.bases += u64::from(read.is_some()),
-                Err(defect) => findings.add(Note::Base(*base), defect),
+    // Read each object. Retention may delete some of them meanwhile, which is no defect.
+    for base in &bases {
+        match usable(archive.read_base(base, &mut |_, _| {}).await)? {
+            Ok(read) => findings.bases += u64::from(read.is_some()),
+            Err(defect) => findings.add(Note::Base(*base), defect),
+        }
+        progress(findings.bases, total);
+    }
+    for timeline in &outline.timelines {
+        let id = timeline.name.id;
+        let mut joints = joints(timeline);
+        let read = async |name: &ChunkName| (*name, archive.chunk(id, *name, true).await);
+        let mut chunks = stream::iter(&timeline.chunks).map(read).buffered(READS_IN_FLIGHT);
+        while let Some((name, chunk)) = chunks.next().await {
+            if matches!(&chunk, Err(ArchiveError::Unusable { reason, .. }) if reason == MISSING) {
+                continue;
             }
-            progress(findings.bases, total);
-        }
-        for timeline in &catalog.timelines {
-            let id = timeline.name.id;
-            let mut joints = joints(timeline);
-            let read = async |name: &ChunkName| (*name, self.chunk(id, *name, true).await);
-            let mut chunks = stream::iter(&timeline.chunks).map(read).buffered(READS_IN_FLIGHT);
-            while let Some((name, chunk)) = chunks.next().await {
-                if matches!(&chunk, Err(ArchiveError::Unusable { reason, .. }) if reason == MISSING)
-                {
-                    continue;
-                }
-                let checked = usable(chunk)?.and_then(|chunk| {
-                    check(&chunk, &mut joints)
-                        .map_err(|reason| format!("{} {reason}", name.path(id)))
-                });
-                if let Err(defect) = checked {
-                    findings.add(Note::Chunk(id, name), defect);
-                }
-                findings.chunks += 1;
-                progress(findings.bases + findings.chunks, total);
+            let checked = usable(chunk)?.and_then(|chunk| {
+                check(&chunk, &mut joints).map_err(|reason| format!("{} {reason}", name.path(id)))
+            });
+            if let Err(defect) = checked {
+                findings.add(Note::Chunk(id, name), defect);
             }
+            findings.chunks += 1;
+            progress(findings.bases + findings.chunks, total);
         }
-
-        // A new listing shows the objects that are missing for good.
-        let current = self.catalog().await?;
-        findings.defects.extend(current.defects());
-        for (id, revisions) in current.missing() {
-            // The note has no object. It only makes a running archiver list the chunks.
-            let name = ChunkName {
-                after: revisions.start() - 1,
-                last: *revisions.end(),
-                ..ChunkName::default()
-            };
-            findings.notes.insert(Note::Chunk(id, name));
-        }
-        let head = self.head(&current).await?;
-        if current.ranked(None).is_empty() {
-            findings.lack = Some(current.lack_of_bases());
-        } else if let Some(defect) = current.lost_head(&head) {
-            findings.defects.push(defect);
-        } else if let Head::Found(state) = head
-            && findings.defects.is_empty()
-            && self.ask(&current.known, |graph| graph.plan(state, ANY_BASE)).await?.is_none()
-        {
-            findings.defects.push(self.unreachable(&current, state).await?.to_string());
-        }
-        let recorded = self.replace_notes(&catalog.listing.notes, &findings.notes).await;
-        findings.unrecorded = recorded.err().map(|error| error.to_string());
-        Ok(findings)
     }
 
-    /// Stores the notes of new defects, and deletes the notes of objects that were repaired.
-    async fn replace_notes(&self, old: &[Note], new: &BTreeSet<Note>) -> Result<(), ArchiveError> {
-        for note in new.iter().filter(|note| !old.contains(note)) {
-            self.add_note(note).await?;
-        }
-        let outdated = old
-            .iter()
-            .filter(|it| matches!(it, Note::Base(_) | Note::Chunk(..)) && !new.contains(it));
-        Ok(self.folder.delete(outdated.map(Note::path).collect()).await?)
+    // A new listing shows the objects that are missing for good.
+    let current = Reader::list(archive).await?;
+    findings.defects.extend(current.outline().defects());
+    for (id, revisions) in current.outline().missing() {
+        // The note has no object. It only makes a running archiver list the chunks.
+        let name = ChunkName {
+            after: revisions.start() - 1,
+            last: *revisions.end(),
+            ..ChunkName::default()
+        };
+        findings.notes.insert(Note::Chunk(id, name));
     }
+    let head = current.ask(|graph| graph.head(Scope::Archive)).await?;
+    if current.outline().ranked(None, None).is_empty() {
+        findings.lack = Some(current.outline().lack_of_bases());
+    } else {
+        let is_intact = findings.defects.is_empty();
+        findings.defects.extend(current.ask(|graph| defect_of(graph, &head, is_intact)).await?);
+    }
+    let recorded = replace_notes(archive, &outline.listing.notes, &findings.notes).await;
+    findings.unrecorded = recorded.err().map(|error| error.to_string());
+    Ok(findings)
+}
+
+/// Returns the reason why the newest state cannot be restored. Another defect already explains a missing path.
+fn defect_of(graph: &Graph, head: &Head, is_intact: bool) -> Answer<Option<String>> {
+    Ok(match (graph.lost_head(head), head) {
+        (None, Head::Found(state)) if is_intact && graph.plan(*state, ANY_BASE)?.is_none() => {
+            Some(graph.unreachable(*state)?.to_string())
+        }
+        (defect, _) => defect,
+    })
+}
+
+/// Stores the notes of new defects, and deletes the notes of objects that were repaired.
+async fn replace_notes(
+    archive: &Archive,
+    old: &[Note],
+    new: &BTreeSet<Note>,
+) -> Result<(), ArchiveError> {
+    for note in new.iter().filter(|note| !old.contains(note)) {
+        archive.add_note(note).await?;
+    }
+    let outdated =
+        old.iter().filter(|it| matches!(it, Note::Base(_) | Note::Chunk(..)) && !new.contains(it));
+    Ok(archive.folder.delete(outdated.map(Note::path).collect()).await?)
 }
 
 impl Findings {

@@ -36,7 +36,7 @@ use self::session::{End, Session};
 pub(crate) use self::status::{Counters, Part, Status};
 use self::uploads::{Backoff, Uploads};
 pub(crate) use self::uploads::{Base, Upload};
-use super::archive::{Catalog, Changes, Opening, Reason, Segment, Surveyed};
+use super::archive::{Changes, Opening, Outline, Reason, Segment, Surveyed};
 
 /// The time after a stop in which the archiver still reads revisions.
 const CATCH_UP_MS_MAX: i64 = 5000;
@@ -49,7 +49,7 @@ const SNAPSHOT_RETRY_MS_MAX: i64 = 60_000;
 const INTERVALS_PER_SURVEY: i64 = 12;
 /// Each failed attempt to join a timeline costs a base.
 const JOIN_RETRY_MS: i64 = 60 * 60 * 1000;
-const CATALOG_AGE_MS_MAX: i64 = 60 * 60 * 1000;
+const OUTLINE_AGE_MS_MAX: i64 = 60 * 60 * 1000;
 
 /// A problem with its remedy, and the part that has it.
 pub(crate) type Failure = (Part, String);
@@ -76,7 +76,7 @@ pub(crate) enum Action {
     StoreBase(Base),
     /// Calls `Archive::survey`.
     Survey {
-        known: Option<Rc<Catalog>>,
+        known: Option<Rc<Outline>>,
         own: Option<Segment>,
     },
 }
@@ -332,8 +332,8 @@ impl Archiver {
         let own = self.settled_segment().filter(|own| settled == Some(*own));
         let mut is_safe = None;
         if let Some(surveyed) = surveyed {
-            self.status.surveyed(now, surveyed.catalog);
-            let reaches_end = own.map(|own| self.status.catalog().reaches_end(own.timeline.id));
+            self.status.surveyed(now, surveyed.outline);
+            let reaches_end = own.map(|own| self.status.outline().reaches_end(own.timeline.id));
             is_safe = surveyed.is_own_end_safe.or(reaches_end);
             if let (Some(_), Stage::Following(session)) = (own, &mut self.stage) {
                 session.notes.surveyed(surveyed.seen, &surveyed.open);
@@ -352,7 +352,7 @@ impl Archiver {
             return Err(End::Reopen(None));
         }
         // Readers look for the newest state in the highest timeline first.
-        if !self.status.catalog().has_successor(id) {
+        if !self.status.outline().has_successor(id) {
             self.status.succeed(Part::Rival);
         } else if self.join_after_ms <= now.monotonic_ms {
             tracing::info!("another archiver has begun a timeline; joining that timeline");

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::{CATALOG_AGE_MS_MAX, Moment};
+use super::{Moment, OUTLINE_AGE_MS_MAX};
 use crate::tools::backup::archive::{
-    BaseName, Catalog, ChunkName, DELAY_MS_MAX, Range, Reason, TimelineName,
+    BaseName, ChunkName, DELAY_MS_MAX, Outline, Range, Reason, TimelineName,
 };
 
 /// The time in which the archiver normally reaches the revision of a saved snapshot.
@@ -35,13 +35,13 @@ pub(crate) struct Counters {
 pub(crate) struct Status {
     started: Moment,
     /// The last survey, and all objects that this archiver has stored since.
-    catalog: Catalog,
+    outline: Outline,
     /// The monotonic time of that survey.
     listed_ms: Option<i64>,
     /// The monotonic time at which the last session began.
     opened_ms: i64,
     /// The objects that this archiver has stored since the last survey began.
-    recent: Catalog,
+    recent: Outline,
     problems: BTreeMap<Part, String>,
     counters: Counters,
 }
@@ -50,17 +50,17 @@ impl Status {
     pub(super) fn new(started: Moment) -> Self {
         Self {
             started,
-            catalog: Catalog::default(),
+            outline: Outline::default(),
             listed_ms: None,
             opened_ms: started.monotonic_ms,
-            recent: Catalog::default(),
+            recent: Outline::default(),
             problems: BTreeMap::new(),
             counters: Counters::default(),
         }
     }
 
-    pub(crate) fn catalog(&self) -> &Catalog {
-        &self.catalog
+    pub(crate) fn outline(&self) -> &Outline {
+        &self.outline
     }
 
     pub(crate) fn counters(&self) -> Counters {
@@ -78,7 +78,7 @@ impl Status {
 
     /// Returns the ranges in the order of their ends. Leaves out snapshots from the future, which would hide any lag.
     pub(crate) fn ranges(&self, now: Moment) -> Vec<Range> {
-        let mut ranges = self.catalog.ranges();
+        let mut ranges = self.outline.ranges();
         ranges.retain(|it| it.timeline.reason != Reason::Saved || !is_future(it, now));
         ranges
     }
@@ -107,14 +107,14 @@ impl Status {
     }
 
     pub(super) fn add_chunk(&mut self, timeline: TimelineName, name: ChunkName, size_bytes: u64) {
-        self.catalog.add(timeline, &[name], &[]);
+        self.outline.add(timeline, &[name], &[]);
         self.recent.add(timeline, &[name], &[]);
         self.counters.chunks += 1;
         self.counters.chunk_bytes += size_bytes;
     }
 
     pub(super) fn add_base(&mut self, timeline: TimelineName, name: BaseName) {
-        self.catalog.add(timeline, &[], &[name]);
+        self.outline.add(timeline, &[], &[name]);
         self.recent.add(timeline, &[], &[name]);
         self.counters.bases += 1;
     }
@@ -123,24 +123,24 @@ impl Status {
         self.opened_ms = now.monotonic_ms;
     }
 
-    /// Returns the catalog, unless the survey must list all chunks anyway.
-    pub(super) fn begin_survey(&mut self, now: Moment) -> Option<Rc<Catalog>> {
-        self.recent = Catalog::default();
+    /// Returns the outline, unless the survey must list all chunks anyway.
+    pub(super) fn begin_survey(&mut self, now: Moment) -> Option<Rc<Outline>> {
+        self.recent = Outline::default();
         // Late uploads arrive early in a session. So the pause between two full listings doubles with its age.
         let is_young = self.listed_ms.is_some_and(|listed_ms| {
-            now.monotonic_ms - listed_ms < CATALOG_AGE_MS_MAX.min(listed_ms - self.opened_ms)
+            now.monotonic_ms - listed_ms < OUTLINE_AGE_MS_MAX.min(listed_ms - self.opened_ms)
         });
         // A new snapshot is a range of its own until the chunks have reached it.
-        let is_ahead = self.catalog.ranges().iter().any(|range| {
+        let is_ahead = self.outline.ranges().iter().any(|range| {
             range.timeline.reason == Reason::Saved
                 && (now.time_ms - range.span.to_ms).abs() < CATCH_UP_MS
         });
-        (is_young && !is_ahead).then(|| Rc::new(self.catalog.clone()))
+        (is_young && !is_ahead).then(|| Rc::new(self.outline.clone()))
     }
 
-    pub(super) fn surveyed(&mut self, now: Moment, mut catalog: Catalog) {
-        catalog.extend(&self.recent);
-        let defects = catalog.defects();
+    pub(super) fn surveyed(&mut self, now: Moment, mut outline: Outline) {
+        outline.extend(&self.recent);
+        let defects = outline.defects();
         self.counters.defects = defects.len();
         match defects.first() {
             None => self.succeed(Part::Defects),
@@ -153,7 +153,7 @@ impl Status {
                 ),
             ),
         }
-        self.catalog = catalog;
+        self.outline = outline;
         self.listed_ms = Some(now.monotonic_ms);
     }
 }

@@ -29,10 +29,13 @@ impl Bucket {
         let listed = self.prefix.store.list_with_delimiter(Some(&self.prefix.path)).await;
         let listed = listed.map_err(|cause| self.failed("list", "", &cause))?;
         let files = listed.objects.iter().filter_map(|object| {
+            let modified_ms = object.last_modified.timestamp_millis();
             Some(FileEntry {
                 name: object.location.filename()?.to_owned(),
                 size_bytes: object.size,
-                modified_ms: object.last_modified.timestamp_millis(),
+                modified_ms,
+                // S3 and Azure round down to a second.
+                stored_by_ms: modified_ms + if modified_ms % 1000 == 0 { 999 } else { 0 },
             })
         });
         let folders = listed.common_prefixes.iter().filter_map(ObjectPath::filename);

@@ -74,7 +74,13 @@ impl Directory {
             };
             if found.is_file() {
                 let modified_ms = found.mtime().saturating_mul(1000);
-                entries.files.push(FileEntry { name, size_bytes: found.len(), modified_ms });
+                let stored_by_ms = modified_ms.saturating_add(found.mtime_nsec() / 1_000_000);
+                entries.files.push(FileEntry {
+                    name,
+                    size_bytes: found.len(),
+                    modified_ms,
+                    stored_by_ms,
+                });
             } else if found.is_dir() && name != LOST_AND_FOUND {
                 entries.folders.push(name);
             }

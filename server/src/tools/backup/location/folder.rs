@@ -39,6 +39,8 @@ pub(crate) struct FileEntry {
     pub(crate) name: String,
     pub(crate) size_bytes: u64,
     pub(crate) modified_ms: i64,
+    /// The latest time that `modified_ms` may stand for.
+    pub(crate) stored_by_ms: i64,
 }
 
 /// Calls the method of either kind.
@@ -82,6 +84,19 @@ impl Folder {
     #[cfg(feature = "simulation")]
     pub(crate) fn in_memory(memory: Memory) -> Self {
         Self { location: Location::Object("memory".to_owned()), kind: Kind::Memory(memory) }
+    }
+
+    /// Returns the folder with this name in a target. The name `.` is the target itself.
+    pub(crate) fn subfolder(&self, name: &str) -> Result<Self, LocationError> {
+        #[cfg(feature = "simulation")]
+        if let Kind::Memory(memory) = &self.kind {
+            return Ok(Self::in_memory(memory.subfolder(name)));
+        }
+        Self::open_target(&self.location.join(name))
+    }
+
+    pub(crate) fn location(&self) -> &Location {
+        &self.location
     }
 
     /// Creates a directory. Later writes do not, so that they fail if a volume is unmounted.
@@ -139,8 +154,28 @@ impl Folder {
             #[cfg(feature = "object-storage")]
             Kind::Bucket(bucket) => bucket.entries().await,
             #[cfg(feature = "simulation")]
-            Kind::Memory(_) => unreachable!("the simulation lists no target"),
+            Kind::Memory(memory) => memory.entries().await,
         }
+    }
+
+    /// Checks that a listing shows a stored object. With a wrong endpoint, all other requests may work.
+    pub(crate) async fn check_listed(&self, name: &str) -> Result<(), LocationError> {
+        if self.is_directory() {
+            return Ok(());
+        }
+        let cause = match self.entries().await {
+            Ok(entries) if entries.files.iter().any(|file| file.name == name) => return Ok(()),
+            Ok(_) => "the listing lacks the object".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        // The remedy comes first, because a status cuts a long text.
+        let reason =
+            format!("remove the bucket's name from the endpoint, or permit listings ({cause})");
+        Err(LocationError::Object {
+            action: "list",
+            url: self.location.join(name).to_string(),
+            reason,
+        })
     }
 
     /// Calls `found` with the name of each folder in a subfolder. A directory may also report empty ones.

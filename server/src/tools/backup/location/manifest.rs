@@ -16,7 +16,7 @@ use super::file::{cannot_create, sync_folder, with_suffix};
 use super::{Folder, Location, LocationError, Summary};
 use crate::tools::backup::encryption::is_encrypted_file;
 use crate::tools::backup::hex;
-use crate::tools::backup::survey::Position;
+use crate::tools::backup::newest::Position;
 
 pub(super) const SUFFIX: &str = ".json";
 const WITHOUT_QUORUM: &str = "without_quorum";
@@ -57,7 +57,7 @@ pub(crate) struct Provenance {
 
 impl Manifest {
     /// Returns the JSON for the stored bytes in `file`, whose SHA-256 is `digest`.
-    pub(super) fn encode(&self, file: &Path, digest: &[u8]) -> io::Result<String> {
+    pub(crate) fn encode(&self, file: &Path, digest: &[u8]) -> io::Result<String> {
         let mut manifest = json!({
             "format": 1,
             "revision": self.summary.revision,

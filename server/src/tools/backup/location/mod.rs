@@ -180,18 +180,10 @@ impl Location {
         }
     }
 
-    /// Checks that a listing shows this stored object. With a wrong endpoint, all other requests may work.
+    /// See [`Folder::check_listed`].
     pub(crate) async fn check_listed(&self) -> Result<(), LocationError> {
-        let Some((folder @ Self::Object(_), name)) = self.split() else { return Ok(()) };
-        let cause = match Folder::open_target(&folder)?.entries().await {
-            Ok(entries) if entries.files.iter().any(|file| file.name == name) => return Ok(()),
-            Ok(_) => "the listing lacks the object".to_owned(),
-            Err(error) => error.to_string(),
-        };
-        // The remedy comes first, because a status cuts a long text.
-        let reason =
-            format!("remove the bucket's name from the endpoint, or permit listings ({cause})");
-        Err(LocationError::Object { action: "list", url: self.to_string(), reason })
+        let Some((folder, name)) = self.split() else { return Ok(()) };
+        Folder::open_target(&folder)?.check_listed(&name).await
     }
 
     pub(crate) async fn delete(&self) -> Result<(), LocationError> {

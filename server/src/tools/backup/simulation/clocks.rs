@@ -28,26 +28,29 @@ impl Clocks {
         })
     }
 
-    /// Whether some clock showed a time between two true times. Writers round a time up by 1 ms.
+    /// Whether a machine's clock was set between two true times.
+    pub(super) fn has_jumped(&self, machine: usize, from_ms: i64, to_ms: i64) -> bool {
+        self.jumps.iter().any(|jump| jump.1 == machine && (from_ms..=to_ms).contains(&jump.0))
+    }
+
+    /// Whether a machine's clock showed a time between two true times. Writers round a time up by 1 ms.
     ///
     /// An archiver keeps its span across a small jump ahead. The skipped times belong to the moment of that jump.
-    pub(super) fn showed(&self, time_ms: i64, from_ms: i64, to_ms: i64) -> bool {
-        (0..MACHINES).any(|machine| {
-            let own = self.jumps.iter().filter(|jump| jump.1 == machine);
-            let before = own.clone().rfind(|jump| jump.0 < from_ms).map_or(0, |jump| jump.2);
-            let mut last = from_ms + before;
-            let mut offset_ms = before;
-            for &(at_ms, _, new_ms) in own.filter(|jump| (from_ms..=to_ms).contains(&jump.0)) {
-                let is_small = (0..=DELAY_MS_MAX).contains(&(new_ms - offset_ms));
-                let reached_ms = at_ms + if is_small { new_ms } else { offset_ms };
-                if (last..=reached_ms + 1).contains(&time_ms) {
-                    return true;
-                }
-                last = at_ms + new_ms;
-                offset_ms = new_ms;
+    pub(super) fn showed(&self, machine: usize, time_ms: i64, from_ms: i64, to_ms: i64) -> bool {
+        let own = self.jumps.iter().filter(|jump| jump.1 == machine);
+        let before = own.clone().rfind(|jump| jump.0 < from_ms).map_or(0, |jump| jump.2);
+        let mut last = from_ms + before;
+        let mut offset_ms = before;
+        for &(at_ms, _, new_ms) in own.filter(|jump| (from_ms..=to_ms).contains(&jump.0)) {
+            let is_small = (0..=DELAY_MS_MAX).contains(&(new_ms - offset_ms));
+            let reached_ms = at_ms + if is_small { new_ms } else { offset_ms };
+            if (last..=reached_ms + 1).contains(&time_ms) {
+                return true;
             }
-            (last..=to_ms + offset_ms + 1).contains(&time_ms)
-        })
+            last = at_ms + new_ms;
+            offset_ms = new_ms;
+        }
+        (last..=to_ms + offset_ms + 1).contains(&time_ms)
     }
 }
 
@@ -61,8 +64,8 @@ mod tests {
     fn rounded_time_before_a_jump_was_shown() {
         let jumps = vec![(0, SAVER, 90_000), (500, SAVER, 0)];
         let clocks = Clocks { now_ms: 1000, offsets_ms: [0; MACHINES], jumps };
-        assert!(clocks.showed(90_501, 400, 600));
-        assert!(!clocks.showed(90_502, 400, 600));
+        assert!(clocks.showed(SAVER, 90_501, 400, 600));
+        assert!(!clocks.showed(SAVER, 90_502, 400, 600));
     }
 
     #[test]
@@ -70,8 +73,8 @@ mod tests {
         for (size_ms, is_shown) in [(2000, true), (90_000, false)] {
             let jumps = vec![(500, 0, size_ms)];
             let clocks = Clocks { now_ms: 1000, offsets_ms: [size_ms, 0, 0], jumps };
-            assert_eq!(clocks.showed(1500, 400, 600), is_shown);
-            assert!(!clocks.showed(1500, 501, 600));
+            assert_eq!(clocks.showed(0, 1500, 400, 600), is_shown);
+            assert!(!clocks.showed(0, 1500, 501, 600));
         }
     }
 }

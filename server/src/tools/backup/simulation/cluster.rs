@@ -8,6 +8,7 @@ use bytes::Bytes;
 use crate::logic::mvcc::stored::{self, Numbers};
 use crate::logic::mvcc::{Revision, RowKey};
 use crate::storage::backup::file_of_buckets;
+use crate::storage::etcd::lease_record;
 use crate::tools::backup::archive::{Changes, users_version};
 use crate::tools::backup::archiver::Check;
 
@@ -15,7 +16,11 @@ use crate::tools::backup::archiver::Check;
 const KEYS: [&str; 3] = ["config", "heartbeat", "lock"];
 const VALUES: [&str; 2] = ["a", "b"];
 const FIRST_USERS: Users = Users { revision: 2, role: 0 };
-const BUMP: i64 = 1000;
+pub(super) const BUMP: i64 = 1000;
+/// The lease of the key `lock`, with its TTL. It never expires.
+pub(super) const LASTING_LEASE: (i64, i64) = (7, 300);
+/// One value of the key `heartbeat` has this lease, which expires before any backup sees it.
+const BRIEF_LEASE: i64 = 8;
 
 /// The users: their auth revision, and the name of their one role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +39,7 @@ pub(super) struct State {
     /// The stored row of each key.
     pub(super) keys: BTreeMap<Bytes, Bytes>,
     /// The keys that this revision changed, in their order.
-    changed: Vec<Bytes>,
+    pub(super) changed: Vec<Bytes>,
     previous: Option<Rc<State>>,
 }
 
@@ -81,7 +86,11 @@ impl State {
         let mut changes = Changes::default();
         for key in &self.changed {
             match self.keys.get(key).and_then(stored::decode) {
-                Some(row) => changes.put(row.key, &row.value, row.numbers, 0),
+                Some(row) => {
+                    let (lease, ttl_s) = LASTING_LEASE;
+                    let ttl_s = if row.numbers.lease == lease { ttl_s } else { 0 };
+                    changes.put(row.key, &row.value, row.numbers, ttl_s);
+                }
                 None => changes.delete(key.clone()),
             }
         }
@@ -134,9 +143,13 @@ impl Cluster {
             if old.is_none() || rng.u32(..6) > 0 {
                 let create_revision = old.map_or(revision, |old| old.create_revision);
                 let version = old.map_or(1, |old| old.version + 1);
-                let numbers =
-                    Numbers { create_revision, mod_revision: revision, version, lease: 0 };
                 let value = VALUES[rng.usize(..VALUES.len())];
+                let lease = match (&key[..], value) {
+                    (b"lock", _) => LASTING_LEASE.0,
+                    (b"heartbeat", "b") => BRIEF_LEASE,
+                    _ => 0,
+                };
+                let numbers = Numbers { create_revision, mod_revision: revision, version, lease };
                 keys.insert(key.clone(), stored::encode(key, value.as_bytes(), numbers));
             }
         }
@@ -164,7 +177,11 @@ impl Cluster {
 
     /// Raises the revision, as a restore with `--bump-revision` does.
     pub(super) fn bump(&mut self, now_ms: i64) {
-        self.compacted = self.now().state.revision + BUMP;
+        self.raise(now_ms, self.now().state.revision + BUMP);
+    }
+
+    pub(super) fn raise(&mut self, now_ms: i64, revision: i64) {
+        self.compacted = revision;
         self.advance(now_ms, self.compacted, self.now().state.keys.clone(), Vec::new());
     }
 
@@ -179,6 +196,11 @@ impl Cluster {
         let state = self.now().state.history().take(revisions + 1).last();
         let state = Rc::clone(state.expect("a history has its state"));
         let users = self.periods[state.id].users;
+        self.restore(now_ms, state, users, id);
+    }
+
+    /// Restarts all members with an earlier state.
+    pub(super) fn restore(&mut self, now_ms: i64, state: Rc<State>, users: Users, id: u64) {
         self.compacted = self.compacted.min(state.revision);
         self.process += 1;
         self.periods.push(Period {
@@ -239,10 +261,13 @@ impl Cluster {
         // An `authpb.Role` with only a name of one letter.
         let name = b'a' + users.role;
         let role = (Bytes::from(vec![name]), Bytes::from(vec![0x0a, 1, name]));
+        let (lease, ttl_s) = LASTING_LEASE;
+        let lease = (Bytes::copy_from_slice(&lease.to_be_bytes()), lease_record(lease, ttl_s));
         file_of_buckets(vec![
             ("auth", vec![("authRevision".into(), auth_revision)]),
             ("authRoles", vec![role]),
             ("key", rows),
+            ("lease", vec![lease]),
             ("meta", meta.into_iter().filter(|_| compacted > 0).collect()),
         ])
     }

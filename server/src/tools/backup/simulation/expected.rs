@@ -2,20 +2,32 @@
 //!
 //! A refusal needs a cause in the objects that concern the request. Damage to another object excuses nothing.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use super::cluster::{Period, State};
+use super::cluster::{LASTING_LEASE, Period, State};
 use super::commands::Restored;
 use super::model::{Model, Object, Reach};
 use super::store::Condition;
+use crate::logic::mvcc::stored;
 use crate::tools::backup::archive::TimelineId;
 
 /// The manual: a restore to a time may lack the changes of this long.
-const LAG_MS: i64 = 5000;
+pub(super) const LAG_MS: i64 = 5000;
 /// The manual: a time is wrong by up to this much if the clock jumps, or the cluster is restored, within a reconnect.
 const RECONNECT_MS: i64 = 15_000;
+/// The manual: a lease that had expired before the archiver saw it gets this TTL.
+const EXPIRED_TTL_S: i64 = 60;
 /// Clocks may differ by the lag unnoticed, and by a small jump.
 const SKEW_MS: i64 = 2 * LAG_MS + 2000;
+
+/// Returns the TTL of each lease that a restored key names.
+pub(super) fn leases_of(restored: &Restored) -> BTreeMap<i64, i64> {
+    let leases = restored.keys.values().filter_map(stored::decode).map(|row| row.numbers.lease);
+    let with_ttl =
+        |lease| if lease == LASTING_LEASE.0 { LASTING_LEASE } else { (lease, EXPIRED_TTL_S) };
+    leases.filter(|lease| *lease != 0).map(with_ttl).collect()
+}
 
 impl Model<'_> {
     /// Returns the true times of the periods that satisfy a condition, each with its end.
@@ -36,16 +48,34 @@ impl Model<'_> {
         })
     }
 
-    /// Whether the cluster had the state at that time. With true clocks, the state has no later write.
+    /// Whether the cluster had the state at a time: the clock of a writer that has confirmed both has shown it then.
+    ///
+    /// The state has no later write, unless that writer's own clock has just jumped.
     pub(super) fn has_had_at(&self, restored: &Restored, time_ms: i64) -> bool {
         let clocks = self.shared.clocks.borrow();
-        let lag_ms = if self.is_near_restore(time_ms) { RECONNECT_MS + LAG_MS } else { LAG_MS + 1 };
-        let error_ms = SKEW_MS + RECONNECT_MS;
-        self.times_of(|period| restored.is(&period.state)).into_iter().any(|(from_ms, to_ms)| {
-            match clocks.were_true(from_ms - error_ms, to_ms + error_ms) {
-                true => (from_ms..=to_ms + lag_ms).contains(&time_ms),
-                false => clocks.showed(time_ms, from_ms - error_ms, to_ms + error_ms),
+        let lag_ms = if self.is_near_restore(time_ms) { RECONNECT_MS + LAG_MS } else { LAG_MS };
+        let has_state = |object: &Object| object.states.iter().any(|state| restored.is(state));
+        let answers = |object: &&Object| match object.writer {
+            Some(_) => {
+                object.span.contains(time_ms)
+                    && self.chunks().any(|own| own.writer == object.writer && has_state(own))
             }
+            None => object.reading.time_ms == time_ms && has_state(object),
+        };
+        let writers: BTreeSet<usize> =
+            self.objects.iter().filter(answers).map(|object| object.reading.machine).collect();
+        self.times_of(|period| restored.is(&period.state)).into_iter().any(|(from_ms, to_ms)| {
+            writers.iter().any(|&machine| {
+                let has_jumped =
+                    clocks.has_jumped(machine, from_ms - RECONNECT_MS, to_ms + RECONNECT_MS);
+                let error_ms = if has_jumped { RECONNECT_MS } else { 0 };
+                clocks.showed(
+                    machine,
+                    time_ms,
+                    from_ms - error_ms,
+                    to_ms + lag_ms.max(LAG_MS + error_ms),
+                )
+            })
         })
     }
 
@@ -77,6 +107,20 @@ impl Model<'_> {
     pub(super) fn states_at(&self, timeline: TimelineId, revision: i64) -> Vec<&Rc<State>> {
         let objects = self.objects.iter().filter(|object| object.timeline == timeline);
         objects.flat_map(|it| &it.states).filter(|state| state.revision == revision).collect()
+    }
+
+    /// Whether the notes show that the writer of a chunk began after each writer of an earlier epoch in its timeline.
+    pub(super) fn is_recorded_as_last(&self, chunk: &Object) -> bool {
+        let own = self.chunks().filter(|other| other.timeline == chunk.timeline);
+        let epochs: BTreeMap<u32, u32> =
+            own.filter_map(|it| Some((it.writer?, self.epoch(it)))).collect();
+        epochs.into_iter().all(|(writer, epoch)| {
+            let is_earlier = epoch < self.epoch(chunk);
+            match self.note_tick(writer) {
+                Some(tick) => !is_earlier || tick < chunk.reading.listed_tick,
+                None => chunk.writer != Some(writer),
+            }
+        })
     }
 
     /// Whether a writer has lost its chunk with a revision that another writer has. No reader can rule out a fork there.
@@ -137,8 +181,9 @@ impl Model<'_> {
     pub(super) fn open_ends<'a>(&self, ends: &[&'a Object]) -> Vec<&'a Object> {
         let stored = self.shared.store.objects.borrow();
         let damaged = stored.iter().filter(|(_, object)| object.condition != Condition::Intact);
-        let notes: Vec<&String> =
-            damaged.map(|(name, _)| name).filter(|it| it.starts_with("notes/")).collect();
+        let ledger = self.shared.ledger.borrow();
+        let notes = damaged.map(|(name, _)| name).filter(|it| it.starts_with("notes/"));
+        let notes: Vec<&String> = notes.chain(&ledger.lost_notes).collect();
         let is_witness = |end: &&&Object| {
             let has_users = end.users == self.cluster.periods[end.reading.period].users;
             let has_note = !notes.iter().any(|it| it.contains(&end.reading.time_ms.to_string()));

@@ -1,5 +1,6 @@
 //! The faults of machines, of the cluster and of the bucket.
 
+use super::starts::DRILLS;
 use super::store::Condition;
 use super::{MACHINES, MARKER, Machine, SAVER, Violation, World};
 use crate::tools::backup::archiver::Event;
@@ -24,9 +25,15 @@ pub(super) enum Fault {
     Hold,
     StaleMember,
     LostCluster,
+    /// The cluster is lost, and its successor starts from the target.
+    Resume,
+    /// A second cluster starts from the target, or saves there.
+    Drill,
+    /// A person saves without `--archive`.
+    PlainSave,
 }
 
-pub(super) const FAULTS: [Fault; 16] = [
+pub(super) const FAULTS: [Fault; 19] = [
     Fault::Kill,
     Fault::Stop,
     Fault::Freeze,
@@ -43,12 +50,36 @@ pub(super) const FAULTS: [Fault; 16] = [
     Fault::Hold,
     Fault::StaleMember,
     Fault::LostCluster,
+    Fault::Resume,
+    Fault::Drill,
+    Fault::PlainSave,
+];
+
+/// The faults of a target without an archive.
+pub(super) const PLAIN_FAULTS: [Fault; 8] = [
+    Fault::ClockJump,
+    Fault::Rollback,
+    Fault::Users,
+    Fault::Loss,
+    Fault::StaleMember,
+    Fault::LostCluster,
+    Fault::Resume,
+    Fault::Drill,
 ];
 
 /// The prefixes of the objects that faults hit, the likelier ones twice.
 const WITH_CONTENT: [&str; 6] = ["chunks/", "chunks/", "bases/", "../", "../", "notes/order-"];
-/// A writer that has lost its note looks like a release, so no note is lost.
-const LOSABLE: [&str; 7] = ["chunks/", "chunks/", "bases/", "../", "../", "timelines/", MARKER];
+const LOSABLE: [&str; 9] = [
+    "chunks/",
+    "chunks/",
+    "bases/",
+    "../",
+    "../",
+    "notes/order-",
+    "notes/order-",
+    "timelines/",
+    MARKER,
+];
 /// The end of a link has the key `crc32c`. A link without that key is valid, so a fault there would be none.
 const LINK_END_BYTES: usize = 20;
 
@@ -80,6 +111,16 @@ impl World<'_> {
             Fault::Rollback => self.roll_back(&mut rng),
             Fault::StaleMember => self.shared.cluster.borrow_mut().toggle_stale_member(),
             Fault::LostCluster => self.shared.cluster.borrow_mut().create_again(now_ms),
+            Fault::Resume => self.resume(),
+            Fault::Drill => {
+                if self.drills.is_empty() || rng.u32(..3) == 0 {
+                    self.start_drill();
+                }
+                if rng.u32(..3) > 0 {
+                    self.save_drill();
+                }
+            }
+            Fault::PlainSave => self.start_plain_save(),
             Fault::Compaction => {
                 let mut cluster = self.shared.cluster.borrow_mut();
                 cluster.compacted = cluster.compacted.max(revision - rng.i64(0..4));
@@ -124,7 +165,8 @@ impl World<'_> {
         let now_ms = self.now_ms();
         let mut cluster = self.shared.cluster.borrow_mut();
         let revisions = rng.usize(1..5);
-        let id = cluster.now().id + u64::from(rng.u32(..5) == 0);
+        let former = cluster.now().id;
+        let id = former + u64::from(rng.u32(..5) == 0);
         cluster.roll_back(now_ms, revisions, id);
         if rng.u32(..6) == 0 {
             cluster.bump(now_ms);
@@ -136,6 +178,10 @@ impl World<'_> {
         (self.trace)(format_args!(
             "cluster {id} went back by {revisions}, and has revision {revision}"
         ));
+        drop(cluster);
+        if id != former && rng.bool() {
+            self.record_replacement(former);
+        }
     }
 
     /// Hits one of the intact objects whose names have this prefix.
@@ -143,6 +189,8 @@ impl World<'_> {
         let objects = self.shared.store.objects.borrow();
         let intact = objects.iter().filter(|(_, object)| object.condition == Condition::Intact);
         let names = intact.map(|(name, _)| name).filter(|name| name.starts_with(prefix));
+        // A manifest and an intent have no checksum, and the model knows no snapshot of a drill.
+        let names = names.filter(|name| !name.ends_with(".json") && !name.starts_with(DRILLS));
         let name = self.draws.steps.choice(Vec::from_iter(names)).cloned();
         drop(objects);
         // The invariant of retention compares the archive before and after a job.
@@ -154,6 +202,8 @@ impl World<'_> {
     pub(super) fn damage(&mut self, fault: Fault, name: &str) {
         (self.trace)(format_args!("{fault:?} of {name}"));
         if fault == Fault::Loss {
+            let notes = &mut self.shared.ledger.borrow_mut().lost_notes;
+            notes.extend(name.starts_with("notes/").then(|| name.to_owned()));
             return self.shared.store.remove(name);
         }
         let mut objects = self.shared.store.objects.borrow_mut();

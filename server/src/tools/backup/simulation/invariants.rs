@@ -1,22 +1,26 @@
 //! Compares the commands with the expectations of the model. No check reads the text of an error.
 
 use super::commands::{self, Restored};
+use super::expected::leases_of;
+use super::jobs::is_scheduled;
 use super::model::{Model, Object, Reach};
 use super::process::poll;
 use super::{Violation, World};
-use crate::tools::backup::archive::{ArchiveError, Range, Span, Target, TimelineId, time_text};
+use crate::tools::backup::archive::{
+    ArchiveError, Range, Reader, Span, Target, TimelineId, time_text, verify,
+};
 
-const RIGHT: &str = "a restore equals the model";
+pub(super) const RIGHT: &str = "a restore equals the model";
 pub(super) const UNREFUSED: &str = "a command refuses only if the model predicts that";
-const NEWEST: &str = "the newest state has all that was archived";
-const OFFERED: &str = "status offers exactly the restorable points";
+pub(super) const NEWEST: &str = "the newest state has all that was archived";
+pub(super) const OFFERED: &str = "status offers exactly the restorable points";
 const VERIFIED: &str = "verify reports exactly the damaged archives";
 const KEPT: &str = "retention and merges keep restorable points";
 const UNDISPLACED: &str = "retention keeps a current backup, and a stale one that goes beyond it";
 const PRUNED: &str = "retention deletes the history before the oldest snapshot";
 const RECOVERS: &str = "the archive recovers after the last fault";
 
-type Checked = Result<(), Violation>;
+pub(super) type Checked = Result<(), Violation>;
 
 pub(super) fn violation(invariant: &'static str, text: String) -> Checked {
     Err(Violation { invariant, text })
@@ -91,6 +95,9 @@ impl World<'_> {
 
     pub(super) fn check_state(&mut self, model: &Model<'_>, restored: &Restored) -> Checked {
         self.outcome.restores += 1;
+        if restored.leases.as_ref().is_some_and(|leases| *leases != leases_of(restored)) {
+            return violation(RIGHT, format!("the leases are wrong in {restored:?}"));
+        }
         match model.has_had(restored) {
             true => Ok(()),
             false => violation(RIGHT, format!("the cluster never had {restored:?}")),
@@ -109,19 +116,21 @@ impl World<'_> {
             self.outcome.doubts += u64::from(result.is_err());
         }
         self.check_newest(&model, &ends, &result)?;
-        let Some(object) = rng.choice(&model.objects) else { return Ok(()) };
-        match rng.u32(..6) {
-            0 => self.check_resume(&model),
+        let Some(object) = rng.choice(&model.objects) else { return self.check_resume(&model) };
+        let revision = object.states[rng.usize(..object.states.len())].revision;
+        match rng.u32(..11) {
+            0 => self.check_archived_cluster(&model),
+            4 | 5 => self.check_resume(&model),
+            6 => self.check_history(&model, object.timeline),
+            7 => self.check_undo(&model, result.ok()),
+            8 => self.check_plain_revision(&model, revision),
             1 => result.map_or(Ok(()), |first| self.check_other_member(&first)),
             2 | 3 if object.span != Span::default() => {
                 let Span { from_ms, to_ms } = object.span;
                 let time_ms = rng.i64(from_ms.max(to_ms - 12_000)..=to_ms);
                 self.check_time(&model, time_ms, None, model.demands_time(object, time_ms))
             }
-            _ => {
-                let revision = object.states[rng.usize(..object.states.len())].revision;
-                self.check_revision(&model, object.timeline, revision, false)
-            }
+            _ => self.check_revision(&model, object.timeline, revision, false),
         }
     }
 
@@ -146,16 +155,16 @@ impl World<'_> {
         }
     }
 
-    /// `resume` gives the newest state of the last cluster ID. A person's choice passes each doubt.
-    pub(super) fn check_resume(&mut self, model: &Model<'_>) -> Checked {
+    /// Once `resume` has chosen a cluster ID, the archive gives its newest state. A person's choice passes each doubt.
+    pub(super) fn check_archived_cluster(&mut self, model: &Model<'_>) -> Checked {
         let mut ends = model.ends();
         let Some(cluster) = model.newest(&ends).map(|end| end.cluster) else { return Ok(()) };
         // The name of an orphan's cluster is lost.
         ends.retain(|end| end.cluster == cluster || end.is_orphan && end.writer.is_some());
         (self.trace)(format_args!("resuming cluster {cluster}"));
-        let automatic = at_once(commands::resume(&self.reader(), cluster, false));
+        let automatic = at_once(commands::restore_cluster(&self.reader(), cluster, false));
         self.check_newest(model, &ends, &automatic)?;
-        let chosen = at_once(commands::resume(&self.reader(), cluster, true));
+        let chosen = at_once(commands::restore_cluster(&self.reader(), cluster, true));
         let usable = model.ends_among(|it| {
             it.cluster == cluster && it.reading.has_quorum && model.is_restorable(it)
         });
@@ -180,45 +189,10 @@ impl World<'_> {
     }
 
     /// The flags that a restore prints give the next member the same state.
-    fn check_other_member(&self, first: &Restored) -> Checked {
-        match self.restore(Target::Revision(first.revision), Some(first.timeline)) {
+    pub(super) fn check_other_member(&self, first: &Restored) -> Checked {
+        match self.restore(Target::Revision(first.revision), first.timeline) {
             Ok(other) if other.keys == first.keys && other.users == first.users => Ok(()),
             other => violation(RIGHT, format!("one member has {first:?}, and the next {other:?}")),
-        }
-    }
-
-    fn check_revision(
-        &mut self,
-        model: &Model<'_>,
-        timeline: TimelineId,
-        revision: i64,
-        is_offered: bool,
-    ) -> Checked {
-        let states = model.states_at(timeline, revision);
-        let are_restorable = states.iter().all(|it| model.restorable.contains(&(timeline, it.id)));
-        let is_forked = states.iter().any(|it| it.content != states[0].content);
-        let mut chunks: Vec<&Object> =
-            model.chunks().filter(|it| it.timeline == timeline).collect();
-        chunks.sort_by_key(|chunk| model.epoch(chunk));
-        let latest =
-            chunks.iter().flat_map(|it| &it.states[1..]).rfind(|it| it.revision == revision);
-        let request = || format!("revision {revision} of timeline {timeline}");
-        match self.restore(Target::Revision(revision), Some(timeline)) {
-            Ok(restored) if !restored.has_notes && latest.is_some_and(|it| !restored.is(it)) => {
-                violation(RIGHT, format!("{} silently gives the abandoned {restored:?}", request()))
-            }
-            Ok(restored) if states.iter().any(|state| restored.is(state)) => {
-                self.check_state(model, &restored)
-            }
-            Ok(restored) => violation(RIGHT, format!("{} is not {restored:?}", request())),
-            Err(ArchiveError::Doubt(_)) if model.hides_branch(timeline, revision) => Ok(()),
-            Err(error) if is_offered && !is_forked => {
-                violation(OFFERED, format!("{}: {error}", request()))
-            }
-            Err(error) if are_restorable && model.has_marker => {
-                violation(UNREFUSED, format!("{}: {error}", request()))
-            }
-            Err(_) => Ok(()),
         }
     }
 
@@ -249,9 +223,13 @@ impl World<'_> {
         let shared = self.shared.clone();
         let model = Model::of(&shared);
         let reader = self.reader();
-        let read =
-            async { Ok((reader.verify(&mut |_, _| {}).await?, reader.intact_catalog().await?)) };
-        let (findings, catalog) = match at_once::<Result<_, ArchiveError>>(read) {
+        let read = async {
+            Ok((
+                verify(&reader, &mut |_, _| {}).await?,
+                Reader::list_intact(&reader).await?.outline().clone(),
+            ))
+        };
+        let (findings, outline) = match at_once::<Result<_, ArchiveError>>(read) {
             Ok(read) => read,
             Err(error) if model.has_marker => {
                 return violation(UNREFUSED, format!("verify: {error}"));
@@ -265,7 +243,7 @@ impl World<'_> {
             return violation(VERIFIED, format!("it finds {:?}", findings.defects));
         }
 
-        let ranges = [catalog.ranges(), catalog.disputed(), catalog.stale()].concat();
+        let ranges = [outline.ranges(), outline.disputed(), outline.without_quorum].concat();
         for chunk in model.chunks().filter(|chunk| model.is_restorable(chunk)) {
             let revision = chunk.last().revision;
             let mut own = ranges.iter().filter(|range| range.timeline.id == chunk.timeline);
@@ -356,9 +334,8 @@ impl World<'_> {
         let is_expired = |it: &&Object| it.last().revision < last.last().revision && !it.is_orphan;
         // An archiver's base expires only with a snapshot that was saved after it.
         let journal = self.shared.store.journal.borrow();
-        let saved_tick = journal[..last.reading.listed_tick]
-            .iter()
-            .rposition(|(_, name)| name.starts_with("../"));
+        let saved_tick =
+            journal[..last.reading.listed_tick].iter().rposition(|(_, name)| is_scheduled(name));
         let has_later_base = model.bases().filter(is_expired).any(|it| Some(it.tick) > saved_tick);
         match model.objects.iter().find(is_expired) {
             Some(object) if !has_later_base => violation(PRUNED, format!("{} stays", object.path)),

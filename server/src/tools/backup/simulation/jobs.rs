@@ -2,15 +2,15 @@
 
 use futures_util::future::LocalBoxFuture;
 
-use super::commands::{self, Restored};
+use super::commands::{self, Restored, Save};
 use super::faults::Fault;
 use super::invariants::{Retained, UNREFUSED, at_once, violation};
 use super::model::Model;
 use super::process::poll;
-use super::store::pause;
+use super::store::{Memory, pause};
 use super::{Violation, World};
-use crate::tools::backup::archive::{ArchiveError, Target};
-use crate::tools::backup::location::LocationError;
+use crate::tools::backup::archive::{Archive, ArchiveError, Point, Reader, Target, merge};
+use crate::tools::backup::location::{Folder, LocationError};
 
 const MERGE_AGE_MS: i64 = 20_000;
 
@@ -35,6 +35,7 @@ pub(super) struct Jobs {
     /// The snapshots whose deletion has begun, but not succeeded.
     pub(super) doomed: Vec<String>,
     saves: u64,
+    plain_saves: u64,
     /// The states that the running jobs must keep.
     retained: Option<Retained>,
 }
@@ -50,6 +51,13 @@ pub(super) fn location(number: u64) -> String {
     format!("../{number:03}.db")
 }
 
+/// Whether an object is a snapshot of the schedule.
+pub(super) fn is_scheduled(name: &str) -> bool {
+    name.strip_prefix("../")
+        .and_then(|name| name.strip_suffix(".db"))
+        .is_some_and(|name| name.parse::<u64>().is_ok())
+}
+
 impl World<'_> {
     /// Starts jobs, if none are running. Otherwise sometimes kills them.
     pub(super) fn start_job(&mut self) {
@@ -61,8 +69,11 @@ impl World<'_> {
             }
             return;
         }
+        let has_quorum = !self.faults.contains(&Fault::StaleMember) || rng.bool();
         match rng.u32(..10) {
-            0..4 => self.start_save(!self.faults.contains(&Fault::StaleMember) || rng.bool()),
+            _ if !self.has_archive && has_quorum => self.start_plain_save(),
+            _ if !self.has_archive => self.push_plain_save(Save::PlainWithoutQuorum),
+            0..4 => self.start_save(has_quorum),
             4..7 => self.start_retention(&mut rng),
             _ => self.start_merges(rng.u32(1..=2)),
         }
@@ -111,10 +122,26 @@ impl World<'_> {
         self.jobs.saves += 1;
         let location = location(self.jobs.saves);
         self.jobs.saved.push(location.clone());
+        self.push_save(location, if has_quorum { Save::Linked } else { Save::LinkedWithoutQuorum });
+    }
+
+    /// Starts a save without `--archive`, unless a job runs. No retention deletes its snapshot.
+    pub(super) fn start_plain_save(&mut self) {
+        if self.jobs.running.is_empty() {
+            self.push_plain_save(Save::Plain);
+        }
+    }
+
+    fn push_plain_save(&mut self, way: Save) {
+        self.jobs.plain_saves += 1;
+        self.push_save(format!("../plain-{}.db", self.jobs.plain_saves), way);
+    }
+
+    fn push_save(&mut self, location: String, way: Save) {
         let shared = self.shared.clone();
         let random = self.draws.steps.u32(..);
         self.push(false, async move {
-            commands::save(&shared, &location, has_quorum, random).await.map(|()| Done::Saved)
+            commands::save(&shared, &location, way, random).await.map(|()| Done::Saved)
         });
     }
 
@@ -158,18 +185,22 @@ impl World<'_> {
         self.jobs.retained = Some(Retained::by_merge(&model));
         (0..count).for_each(|_| self.push_merge());
         let Some(&(timeline, id)) = self.draws.steps.choice(&model.restorable) else { return };
-        let Ok(catalog) = at_once(self.reader().catalog()) else { return };
         let revision = model.state(id).revision;
         let is_unique = model.states_at(timeline, revision).iter().all(|state| state.id == id);
-        let archive = shared.archive.clone();
-        self.push(is_unique && !model.hides_branch(timeline, revision), async move {
+        let memory = Memory::new(&shared.store, true);
+        let archive = Archive::in_folder(Folder::in_memory(memory.clone()), self.keyring.clone());
+        let mut task: LocalBoxFuture<'static, _> = Box::pin(async move {
+            let reader = at_once(Reader::list(&archive))?;
+            memory.is_reliable.set(false);
             for _ in 0..20 {
                 pause().await;
             }
-            let point =
-                archive.locate(&catalog, Target::Revision(revision), Some(timeline)).await?;
-            commands::replay(&archive, &point).await.map(Done::Restored)
+            let point = Point::find_in(&reader, Target::Revision(revision), Some(timeline)).await?;
+            commands::replay(&point).await.map(Done::Restored)
         });
+        if poll(&mut task).is_none() {
+            self.push(is_unique && !model.hides_branch(timeline, revision), task);
+        }
     }
 
     fn push_merge(&mut self) {
@@ -177,7 +208,7 @@ impl World<'_> {
         let has_marker = self.shared.store.objects.borrow().contains_key(super::MARKER);
         self.push(
             has_marker,
-            async move { archive.merge(MERGE_AGE_MS).await.map(|_| Done::Merged) },
+            async move { merge(&archive, MERGE_AGE_MS).await.map(|_| Done::Merged) },
         );
     }
 

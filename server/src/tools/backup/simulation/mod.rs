@@ -1,6 +1,6 @@
 //! Simulates an archive from a seed: a model cluster, one or two archivers, saves, retention, merges and faults.
 //!
-//! The archiver and all commands are the real ones. They run as futures on a store in memory, and a seed decides
+//! The archiver, `resume` and all other commands are the real ones. They run as futures on a store in memory, and a seed decides
 //! which of them takes the next step. `simulate --archive` runs many seeds.
 //!
 //! ```text
@@ -15,6 +15,8 @@
 //! model        knows the true states in each object
 //! expected     says what a command must do, from the model alone
 //! invariants   compares the commands with that
+//! revisions    does so for a restore to a revision, `history` and an undo
+//! starts       does so for `resume`, and starts drills and successors
 //! script       plays a fixed scenario instead of a seed
 //! ```
 
@@ -28,7 +30,9 @@ mod jobs;
 mod model;
 mod process;
 mod released;
+mod revisions;
 mod script;
+mod starts;
 mod store;
 
 use std::cell::RefCell;
@@ -39,11 +43,12 @@ use fastrand::Rng;
 
 use self::clocks::Clocks;
 use self::cluster::Cluster;
-use self::faults::{FAULTS, Fault};
+use self::faults::{FAULTS, Fault, PLAIN_FAULTS};
 use self::jobs::Jobs;
 use self::process::{Process, Shared};
 use self::released::Release;
 pub use self::script::run_script;
+use self::starts::Drill;
 pub(crate) use self::store::Memory;
 use self::store::Store;
 use super::archive::Archive;
@@ -61,6 +66,7 @@ const CALM_TURNS: u32 = 400;
 const MACHINES: usize = 3;
 const SAVER: usize = 2;
 const MARKER: &str = "quorate-archive";
+const OWNER: &str = "shop/demo";
 /// This key protects nothing else.
 const KEY: &str = "AGE-SECRET-KEY-170J9FZKQ3D5PLLHASMFJGUW0EVFX8L900AGNM3M9JPAVVKNU33CSC2Y7YW";
 
@@ -97,6 +103,12 @@ struct Machine {
     held_until_ms: i64,
 }
 
+impl Machine {
+    fn down() -> Self {
+        Self { paused_until_ms: i64::MAX, ..Self::default() }
+    }
+}
+
 /// Separate generators, so that a seed keeps its faults when the product or a check makes another request.
 struct Draws {
     /// The time, the writes and the faults.
@@ -112,7 +124,11 @@ struct World<'a> {
     shared: Shared,
     keyring: Keyring,
     machines: Vec<Machine>,
+    /// Whether the saves have `--archive`.
+    has_archive: bool,
     jobs: Jobs,
+    /// Only the last drill still runs.
+    drills: Vec<Drill>,
     /// The entries of the store's journal that the event log has shown.
     logged: usize,
     /// The kinds of faults that may happen now.
@@ -134,6 +150,7 @@ impl<'a> World<'a> {
             is_write_once: rng.u32(..3) == 0,
             keeps_folders: rng.u32(..3) == 0,
             rng: RefCell::new(rng.fork()),
+            now_ms: START_MS.into(),
             ..Store::default()
         });
         // Few seeds encrypt, because a key exchange costs more than all other work on an object.
@@ -141,7 +158,7 @@ impl<'a> World<'a> {
             0 => Keyring::parse(KEY).expect("the key is valid"),
             _ => Keyring::default(),
         };
-        let memory = Memory { store: Rc::clone(&store), is_reliable: false };
+        let memory = Memory::new(&store, false);
         let clocks = Clocks { now_ms: START_MS, offsets_ms: [0; MACHINES], jumps: Vec::new() };
         let shared = Shared {
             cluster: Rc::new(RefCell::new(Cluster::new(START_MS))),
@@ -156,7 +173,9 @@ impl<'a> World<'a> {
             shared,
             keyring,
             machines: vec![Machine::default()],
+            has_archive: true,
             jobs: Jobs::default(),
+            drills: Vec::new(),
             logged: 0,
             faults: Vec::new(),
             outcome: Outcome::default(),
@@ -180,6 +199,12 @@ impl<'a> World<'a> {
         // Each seed has only some kinds of faults, so that no kind hides the others in all seeds.
         self.faults = FAULTS.into_iter().filter(|_| self.draws.faults.bool()).collect();
         self.machines.resize_with(self.draws.faults.usize(1..=2), Machine::default);
+        if self.faults.contains(&Fault::Rollback)
+            && self.faults.contains(&Fault::Delay)
+            && self.draws.faults.u32(..3) == 0
+        {
+            self.fork_timeline()?;
+        }
         (self.trace)(format_args!("{} archivers, faults: {:?}", self.machines.len(), self.faults));
         self.play(TURNS, write_percent)?;
 
@@ -204,7 +229,30 @@ impl<'a> World<'a> {
             self.delete_all_but_last()?;
         }
         self.check_pruned()?;
-        self.check_recovered()
+        self.check_recovered()?;
+        self.run_without_archive()
+    }
+
+    /// Lets a late chunk arrive after a rollback. Drawn one by one, these faults rarely meet in this order.
+    fn fork_timeline(&mut self) -> Result<(), Violation> {
+        let [before, undone, after] = [(); 3].map(|()| self.draws.faults.u32(1..5));
+        self.machines = vec![Machine::down(), Machine::down()];
+        let script = format!(
+            "start 0; write {before}; hold 0; write {undone}; back {undone}; start 1; write {after}; release 0; verify"
+        );
+        self.play_script(&script)
+    }
+
+    /// Begins again with a target that gets only snapshots. Its cluster is often idle, so saves repeat a revision.
+    fn run_without_archive(&mut self) -> Result<(), Violation> {
+        let trace = &mut |line: fmt::Arguments<'_>| (self.trace)(line);
+        let mut world = World::new(self.draws.faults.u64(..), trace);
+        world.machines = vec![Machine::down()];
+        world.has_archive = false;
+        world.faults = PLAIN_FAULTS.into_iter().filter(|_| world.draws.faults.bool()).collect();
+        (world.trace)(format_args!("no archive, faults: {:?}", world.faults));
+        let write_percent = [0, 1, 5][world.draws.faults.usize(..3)];
+        world.play(TURNS / 2, write_percent)
     }
 
     fn play(&mut self, turns: u32, write_percent: u32) -> Result<(), Violation> {
@@ -237,7 +285,7 @@ impl<'a> World<'a> {
 
     /// Returns the archive for a check. Its requests neither fail nor yield.
     fn reader(&self) -> Archive {
-        let memory = Memory { store: Rc::clone(&self.shared.store), is_reliable: true };
+        let memory = Memory::new(&self.shared.store, true);
         Archive::in_folder(Folder::in_memory(memory), self.keyring.clone())
     }
 
@@ -245,6 +293,7 @@ impl<'a> World<'a> {
         let Draws { faults, steps, .. } = &mut self.draws;
         self.shared.clocks.borrow_mut().now_ms += faults.i64(1..TURN_MS_MAX);
         let now_ms = self.shared.clocks.borrow().now_ms;
+        self.shared.store.now_ms.set(now_ms);
         if faults.u32(..100) < write_percent {
             self.shared.cluster.borrow_mut().write(now_ms, faults);
         }

@@ -22,6 +22,7 @@ pub(super) struct Reading {
     pub(super) listed_tick: usize,
     /// The time by the writer's clock.
     pub(super) time_ms: i64,
+    pub(super) machine: usize,
 }
 
 impl Reading {
@@ -33,7 +34,7 @@ impl Reading {
     ) -> Self {
         let (period, compacted) = shared.cluster.borrow().member(has_quorum);
         let time_ms = shared.clocks.borrow().moment(machine).time_ms + 1;
-        Self { period, compacted, has_quorum, listed_tick, time_ms }
+        Self { period, compacted, has_quorum, listed_tick, time_ms, machine }
     }
 }
 
@@ -64,6 +65,12 @@ pub(super) struct Ledger {
     timelines: BTreeMap<TimelineId, Reading>,
     writers: BTreeMap<u32, Reading>,
     contents: BTreeMap<String, Rc<Content>>,
+    /// The saved snapshots by their locations.
+    files: BTreeMap<String, Rc<Content>>,
+    /// The notes that a fault has removed.
+    pub(super) lost_notes: Vec<String>,
+    /// The position of the journal at which `resume` has started each cluster.
+    pub(super) starts: BTreeMap<u64, usize>,
 }
 
 impl Ledger {
@@ -83,7 +90,9 @@ impl Ledger {
         snapshot: Option<String>,
     ) {
         let content = Content { snapshot, ..base(cluster, name.path(), name.timeline, reading) };
-        self.contents.insert(name.path(), Rc::new(content));
+        let content = Rc::new(content);
+        self.files.extend(content.snapshot.clone().map(|location| (location, Rc::clone(&content))));
+        self.contents.insert(name.path(), content);
     }
 
     /// Returns the truth about a chunk or a base, also if a merge or retention has stored it.
@@ -146,6 +155,10 @@ fn base(cluster: &Cluster, path: String, timeline: TimelineId, reading: Reading)
     }
 }
 
+pub(super) fn manifest_of(location: &str) -> String {
+    format!("{location}.json")
+}
+
 /// Whether a corrupt link of release 0.2 still leads to its location. Without a snapshot there, the rest has no meaning.
 fn is_valid_without_checksum(link: &Stored, snapshot: Option<&str>) -> bool {
     let is_valid = |it: serde_json::Value| {
@@ -184,6 +197,8 @@ pub(super) struct Model<'a> {
     pub(super) cluster: Ref<'a, Cluster>,
     /// Ascending by their first revision.
     pub(super) objects: Vec<Object>,
+    /// The cluster's snapshots that have a manifest, with or without a link.
+    pub(super) files: Vec<Object>,
     pub(super) has_marker: bool,
     /// The states to which intact objects lead by their true history.
     pub(super) restorable: Reach,
@@ -226,8 +241,22 @@ impl<'a> Model<'a> {
             }
         }
         objects.sort_by_key(|object| object.states[0].revision);
+        let files = ledger.files.iter().filter_map(|(location, content)| {
+            let file = stored.get(location)?;
+            let tick = stored.get(&manifest_of(location))?.tick;
+            let content = Rc::clone(content);
+            Some(Object {
+                content,
+                is_intact: is_intact(file),
+                is_orphan: false,
+                is_void: false,
+                tick,
+            })
+        });
+        let files = files.collect();
         let has_marker = stored.contains_key(MARKER);
-        let mut model = Self { shared, cluster, objects, has_marker, restorable: Reach::new() };
+        let mut model =
+            Self { shared, cluster, objects, files, has_marker, restorable: Reach::new() };
         model.restorable = model.reach(|state| state.id);
         model
     }
@@ -298,6 +327,16 @@ impl<'a> Model<'a> {
 
     pub(super) fn is_restorable(&self, object: &Object) -> bool {
         object.is_intact && self.restorable.contains(&(object.timeline, object.last().id))
+    }
+
+    /// Returns the journal's position of the first order note that a writer still has.
+    pub(super) fn note_tick(&self, writer: u32) -> Option<usize> {
+        let stored = self.shared.store.objects.borrow();
+        let field = format!("-{writer:08x}-");
+        let own = stored
+            .iter()
+            .filter(|(name, _)| name.starts_with("notes/order-") && name.contains(&field));
+        own.map(|(_, note)| note.tick).min()
     }
 
     pub(super) fn has_true_clocks(&self) -> bool {

@@ -9,8 +9,10 @@ use futures_util::future::LocalBoxFuture;
 use super::cluster::Cluster;
 use super::model::{Ledger, Reading};
 use super::store::{Store, file_of, pause};
-use super::{Clocks, Trace};
-use crate::tools::backup::archive::{Archive, ArchiveError, Opening, Reason, Snapshot};
+use super::{Clocks, OWNER, Trace};
+use crate::tools::backup::archive::{
+    Archive, ArchiveError, Ends, Opening, Reason, Snapshot, survey,
+};
 use crate::tools::backup::archiver::{Action, Archiver, Event, Failure, Part, Upload};
 
 const INTERVAL_MS: i64 = 5000;
@@ -167,7 +169,7 @@ impl Process {
                 )
             })),
             Action::Survey { known, own } => self.writes.push(Box::pin(async move {
-                Event::Surveyed(shared.archive.survey(known.as_deref(), own).await.map_err(text))
+                Event::Surveyed(survey(&shared.archive, known.as_deref(), own).await.map_err(text))
             })),
         }
     }
@@ -182,8 +184,9 @@ async fn open(
 ) -> Result<Opening, Failure> {
     let unreadable = |error: ArchiveError| (Part::Upload, error.to_string());
     shared.archive.create().await.map_err(unreadable)?;
+    shared.archive.add_owner(OWNER).await.map_err(unreadable)?;
     let listed_tick = shared.store.tick();
-    let ends = shared.archive.ends().await.map_err(unreadable)?;
+    let ends = Ends::read(&shared.archive).await.map_err(unreadable)?;
     let (id, bytes) = {
         let cluster = shared.cluster.borrow();
         if cluster.process != connected {

@@ -6,7 +6,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use flate2::Compression;
 use flate2::bufread::{DeflateDecoder, DeflateEncoder};
 use prost::Message;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Release {
@@ -45,6 +45,15 @@ impl Release {
                 let link: Value = serde_json::from_slice(&bytes).expect("a link is JSON");
                 let link = json!({"location": link["location"], "size_bytes": link["size_bytes"], "sha256": link["sha256"]});
                 Some(link.to_string().into())
+            }
+            Self::WithoutDigests if name.starts_with("owners/") => None,
+            Self::WithoutDigests if name.ends_with(".db.json") => {
+                let mut manifest: Map<String, Value> =
+                    serde_json::from_slice(&bytes).expect("a manifest is JSON");
+                manifest.retain(|key, _| {
+                    !["owner", "cluster", "time", "position"].contains(&key.as_str())
+                });
+                Some(Value::from(manifest).to_string().into())
             }
             _ => Some(bytes),
         }

@@ -12,12 +12,16 @@
 //! back N, bump, lose       a rollback by N revisions; a bump after it; a new, empty cluster
 //! users, compact, cut      changes the users; compacts; cuts a member off
 //! save, save-stale         a snapshot, with or without a quorum
+//! save-plain               a snapshot without `--archive`
+//! resume                   loses the cluster, and starts its successor from the target
+//! drill, drill-save        starts a second cluster from the target; lets that cluster write and save
 //! delete N..., merge       deletions run at the same time
 //! abandon N                kills a deletion just before it deletes its snapshot
 //! binary VERSION           restarts the writers as 0.2, 0.4 or `current`
-//! corrupt, offline, remove followed by `snapshot N`, `link N`, `timeline N`, `base REVISION`, `chunk REVISION` or `marker 0`
-//! verify                   also checks `status`
+//! corrupt, offline, remove followed by `snapshot N`, `link N`, `timeline N`, `base REVISION`, `chunk REVISION`, `note N` or `marker 0`
+//! verify                   also checks `status`, `history`, an undo and each revision
 //! newest R, doubt          a restore gives the cluster's revision R, or refuses
+//! starts R, asks           `resume` gives the revision R, or waits for a person
 //! oldest R, gone N         the lowest restorable revision is R; snapshot N is deleted
 //! ```
 
@@ -26,6 +30,7 @@ use super::invariants::violation;
 use super::jobs::location;
 use super::model::{Model, Object};
 use super::released::Release;
+use super::starts::Start;
 use super::{MARKER, Machine, Outcome, Trace, Violation, World};
 use crate::tools::backup::archive::Target;
 use crate::tools::backup::archiver::Event;
@@ -40,18 +45,9 @@ const SETTLE_S: i64 = 25;
 /// If the script has an unknown step, or names an object that does not exist.
 pub fn run_script<'a>(script: &str, seed: u64, trace: &'a mut Trace<'a>) -> Outcome {
     let mut world = World::new(seed, trace);
-    world.machines = vec![down(), down()];
-    let mut steps = script.split([';', '\n']).map(str::trim).filter(|step| !step.is_empty());
-    let played = steps.try_for_each(|step| {
-        (world.trace)(format_args!("> {step}"));
-        world.step(&Vec::from_iter(step.split(' ')))?;
-        world.check_restores()
-    });
+    world.machines = vec![Machine::down(), Machine::down()];
+    let played = world.play_script(script);
     Outcome { violation: played.err(), ..world.outcome }
-}
-
-fn down() -> Machine {
-    Machine { paused_until_ms: i64::MAX, ..Machine::default() }
 }
 
 fn number<T: std::str::FromStr>(word: &str) -> T {
@@ -59,6 +55,15 @@ fn number<T: std::str::FromStr>(word: &str) -> T {
 }
 
 impl World<'_> {
+    pub(super) fn play_script(&mut self, script: &str) -> Result<(), Violation> {
+        for step in script.split([';', '\n']).map(str::trim).filter(|step| !step.is_empty()) {
+            (self.trace)(format_args!("> {step}"));
+            self.step(&Vec::from_iter(step.split(' ')))?;
+            self.check_restores()?;
+        }
+        Ok(())
+    }
+
     fn step(&mut self, words: &[&str]) -> Result<(), Violation> {
         match *words {
             [verb @ ("start" | "kill" | "hold" | "release" | "arrive"), machine] => {
@@ -70,6 +75,10 @@ impl World<'_> {
             }
             ["save"] => self.save_now(true)?,
             ["save-stale"] => self.save_now(false)?,
+            ["save-plain"] => self.start_plain_save(),
+            ["resume"] => self.resume(),
+            ["drill"] => self.start_drill(),
+            ["drill-save"] => self.save_drill(),
             ["delete", ..] => {
                 self.start_deletions(words[1..].iter().map(|it| location(number(it))).collect())
             }
@@ -85,9 +94,11 @@ impl World<'_> {
             ["corrupt", kind, it] => self.damage(Fault::Corruption, &self.find(kind, number(it))),
             ["offline", kind, it] => self.damage(Fault::Offline, &self.find(kind, number(it))),
             ["remove", kind, it] => self.damage(Fault::Loss, &self.find(kind, number(it))),
-            ["verify"] => (0..3).try_for_each(|_| self.check_offers())?,
+            ["verify"] => self.check_all()?,
             ["newest", revision] => self.expect_newest(Some(number(revision)))?,
             ["doubt"] => self.expect_newest(None)?,
+            ["starts", revision] => self.expect_start(Some(number(revision)))?,
+            ["asks"] => self.expect_start(None)?,
             ["oldest", revision] => self.expect_oldest(number(revision))?,
             ["gone", it] if self.jobs.doomed.contains(&location(number(it))) => {
                 violation(EXPECTED, format!("the deletion of snapshot {it} has failed"))?
@@ -131,13 +142,13 @@ impl World<'_> {
                 machine.paused_until_ms = 0;
                 self.wait(SETTLE_S)?;
             }
-            "kill" => *machine = down(),
+            "kill" => *machine = Machine::down(),
             "arrive" => {
                 machine.process.iter_mut().for_each(|it| it.deliver(Event::Stop, self.trace));
                 while self.machines[number].process.is_some() {
                     self.turn(0)?;
                 }
-                self.machines[number] = down();
+                self.machines[number] = Machine::down();
             }
             _ => {}
         }
@@ -162,10 +173,11 @@ impl World<'_> {
         match kind {
             "snapshot" => snapshot,
             "marker" => MARKER.to_owned(),
-            "timeline" => {
+            "timeline" | "note" => {
+                let prefix = if kind == "note" { "notes/order-" } else { "timelines/" };
                 let objects = self.shared.store.objects.borrow();
-                let mut names = objects.keys().filter(|name| name.starts_with("timelines/"));
-                names.nth(number as usize - 1).expect("the timeline exists").clone()
+                let mut names = objects.keys().filter(|name| name.starts_with(prefix));
+                names.nth(number as usize - 1).expect("the object exists").clone()
             }
             _ => Model::of(&self.shared)
                 .objects
@@ -182,7 +194,33 @@ impl World<'_> {
         if result.as_ref().ok().map(|restored| restored.revision) != revision {
             return violation(EXPECTED, format!("expected {revision:?}, but found {result:?}"));
         }
+        let shared = self.shared.clone();
+        let model = Model::of(&shared);
+        self.check_archived_cluster(&model)?;
+        self.check_resume(&model)
+    }
+
+    fn expect_start(&mut self, revision: Option<i64>) -> Result<(), Violation> {
+        match (self.forecast(), revision) {
+            (Start::From(_, restored), Some(revision)) if restored.revision == revision => {}
+            (Start::Refused(_), None) => {}
+            (start, _) => {
+                violation(EXPECTED, format!("expected {revision:?}, but found {start:?}"))?
+            }
+        }
         self.check_resume(&Model::of(&self.shared.clone()))
+    }
+
+    fn check_all(&mut self) -> Result<(), Violation> {
+        (0..3).try_for_each(|_| self.check_offers())?;
+        let shared = self.shared.clone();
+        let model = Model::of(&shared);
+        for end in model.ends() {
+            self.check_history(&model, end.timeline)?;
+            self.check_revision(&model, end.timeline, end.last().revision, false)?;
+            self.check_plain_revision(&model, end.last().revision)?;
+        }
+        self.check_undo(&model, self.restore(Target::Newest, None).ok())
     }
 
     fn expect_oldest(&self, revision: i64) -> Result<(), Violation> {

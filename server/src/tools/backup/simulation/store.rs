@@ -10,10 +10,15 @@ use std::task::Poll;
 use bytes::Bytes;
 
 use super::released::Release;
-use crate::tools::backup::location::{LocalFile, LocationError, Progress, StoreRefusal};
+use crate::tools::backup::location::{
+    Entries, FileEntry, LocalFile, LocationError, Progress, StoreRefusal,
+};
 
 /// Few names, so that objects come and go during a listing.
 const NAMES_PER_PAGE: usize = 16;
+/// The target, as seen from its archive, and the name of that archive.
+pub(super) const TARGET: &str = "../";
+pub(super) const ARCHIVE: &str = "archive";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Condition {
@@ -30,11 +35,12 @@ pub(super) struct Stored {
     pub(super) is_held: bool,
     /// The position of its write in the journal.
     pub(super) tick: usize,
+    pub(super) stored_ms: i64,
 }
 
 #[derive(Default)]
 pub(super) struct Store {
-    /// A saved snapshot has a name that begins with `../`.
+    /// The names are relative to the archive, so all other objects of the target begin with [`TARGET`].
     pub(super) objects: RefCell<BTreeMap<String, Stored>>,
     /// Each name that has appeared (`+`) or was deleted (`-`), in order.
     pub(super) journal: RefCell<Vec<(char, String)>>,
@@ -47,6 +53,8 @@ pub(super) struct Store {
     pub(super) failure_percent: Cell<u32>,
     /// The release whose objects the writers store, until an upgrade.
     pub(super) release: Cell<Option<Release>>,
+    /// The true time.
+    pub(super) now_ms: Cell<i64>,
     pub(super) rng: RefCell<fastrand::Rng>,
 }
 
@@ -65,9 +73,11 @@ impl Store {
 /// A process's access to the store.
 #[derive(Clone)]
 pub(crate) struct Memory {
-    pub(super) store: Rc<Store>,
+    store: Rc<Store>,
     /// The requests of the invariants neither fail nor yield.
-    pub(super) is_reliable: bool,
+    pub(super) is_reliable: Rc<Cell<bool>>,
+    /// The folder in which the names lie.
+    prefix: String,
 }
 
 /// Lets other tasks run.
@@ -94,8 +104,31 @@ fn refused(name: &str, reason: &str) -> LocationError {
 }
 
 impl Memory {
+    /// Returns the access to the archive.
+    pub(super) fn new(store: &Rc<Store>, is_reliable: bool) -> Self {
+        let is_reliable = Rc::new(Cell::new(is_reliable));
+        Self { store: Rc::clone(store), is_reliable, prefix: String::new() }
+    }
+
+    pub(super) fn of_target(self) -> Self {
+        Self { prefix: TARGET.to_owned(), ..self }
+    }
+
+    pub(crate) fn subfolder(&self, name: &str) -> Self {
+        let prefix = match name {
+            "." => self.prefix.clone(),
+            ARCHIVE => String::new(),
+            _ => self.path(name) + "/",
+        };
+        Self { prefix, ..self.clone() }
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!("{}{name}", self.prefix)
+    }
+
     async fn request(&self, name: &str) -> Result<(), LocationError> {
-        if self.is_reliable {
+        if self.is_reliable.get() {
             return Ok(());
         }
         pause().await;
@@ -104,7 +137,7 @@ impl Memory {
     }
 
     fn read(&self, name: &str) -> Result<Option<Bytes>, LocationError> {
-        match self.store.objects.borrow().get(name) {
+        match self.store.objects.borrow().get(&self.path(name)) {
             Some(object) if object.condition == Condition::Offline => Err(LocationError::Refused {
                 action: "download",
                 url: name.to_owned(),
@@ -121,7 +154,7 @@ impl Memory {
         after: &str,
         found: &mut dyn FnMut(&str),
     ) -> Result<(), LocationError> {
-        let prefix = format!("{subfolder}/");
+        let prefix = self.path(subfolder) + "/";
         let mut last = format!("{prefix}{after}");
         loop {
             self.request(subfolder).await?;
@@ -137,13 +170,32 @@ impl Memory {
         }
     }
 
+    pub(crate) async fn entries(&self) -> Result<Entries, LocationError> {
+        self.request(&self.prefix).await?;
+        let mut files = Vec::new();
+        let mut folders = BTreeSet::new();
+        for (path, object) in self.store.objects.borrow().iter() {
+            match path.strip_prefix(&self.prefix).map(|name| (name, name.split_once('/'))) {
+                Some((_, Some((folder, _)))) => folders.extend([folder.to_owned()]),
+                Some((name, None)) => files.push(FileEntry {
+                    name: name.to_owned(),
+                    size_bytes: object.bytes.len() as u64,
+                    modified_ms: object.stored_ms,
+                    stored_by_ms: object.stored_ms,
+                }),
+                None => folders.extend((self.prefix == TARGET).then(|| ARCHIVE.to_owned())),
+            }
+        }
+        Ok(Entries { files, folders: folders.into_iter().collect() })
+    }
+
     pub(crate) async fn subfolders(
         &self,
         subfolder: &str,
         found: &mut dyn FnMut(&str),
     ) -> Result<(), LocationError> {
         self.request(subfolder).await?;
-        let prefix = format!("{subfolder}/");
+        let prefix = self.path(subfolder) + "/";
         let objects = self.store.objects.borrow();
         let journal = self.store.journal.borrow();
         let former = journal.iter().take_while(|_| self.store.keeps_folders).map(|(_, name)| name);
@@ -155,7 +207,12 @@ impl Memory {
 
     pub(crate) async fn size(&self, name: &str) -> Result<Option<u64>, LocationError> {
         self.request(name).await?;
-        Ok(self.store.objects.borrow().get(name).map(|object| object.bytes.len() as u64))
+        Ok(self
+            .store
+            .objects
+            .borrow()
+            .get(&self.path(name))
+            .map(|object| object.bytes.len() as u64))
     }
 
     pub(crate) async fn get(
@@ -181,6 +238,7 @@ impl Memory {
     }
 
     pub(crate) async fn put(&self, name: &str, bytes: Bytes) -> Result<(), LocationError> {
+        let name = &self.path(name);
         self.request(name).await?;
         if self.store.is_write_once && self.store.objects.borrow().contains_key(name) {
             return Err(refused(name, "the bucket refuses overwrites"));
@@ -195,6 +253,7 @@ impl Memory {
                 condition: Condition::Intact,
                 is_held: false,
                 tick: self.store.tick(),
+                stored_ms: self.store.now_ms.get(),
             };
             self.store.objects.borrow_mut().insert(name.to_owned(), object);
             self.store.journal.borrow_mut().push(('+', name.to_owned()));
@@ -209,6 +268,7 @@ impl Memory {
     pub(crate) async fn delete(&self, names: Vec<String>) -> Result<(), LocationError> {
         let mut result = Ok(());
         for name in &names {
+            let name = &self.path(name);
             self.request(name).await?;
             let is_held = self.store.objects.borrow().get(name).is_some_and(|it| it.is_held);
             if is_held || self.store.refuses_deletes.get() {

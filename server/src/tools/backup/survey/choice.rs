@@ -1,30 +1,21 @@
-//! Chooses the newest state of one owner among the backups of a target. Pure.
+//! Chooses the newest backup of one owner in a target. Pure.
 //!
-//! Revisions order the backups of one cluster ID, unless an archive has recorded a rollback.
-//! Only an [`Intent`] orders two cluster IDs, and only after the restored
-//! cluster has made a backup, because a restore can be cancelled.
-//!
-//! ```text
-//! cluster a    1 ---------- 90                  lost
-//! cluster b           60 -> 1000000060 -- ..    intent: leaves a at 90      b is the newest
-//! cluster a    1 ---------- 90 -- 95            a went on after that        a fork: a person chooses
-//! ```
+//! [`clusters`](super::clusters) chooses the cluster ID, and [`newest`] chooses among the backups of that ID. An archive
+//! counts as one backup, with the state that its own notes show to be the newest.
 //!
 //! # Why this is safe
 //!
-//! A wrong choice would serve old data as if it were new. So each rule here can only add a [`Doubt`], except two: the
-//! order of revisions within a cluster, and a confirmed intent. An intent leaves only states that its restore has seen,
-//! and that were either older than its source or given up by a person. Clocks never choose; they only add doubts.
-//! A [succession](super::succession) is an intent that is recorded after the fact, and has stricter limits.
+//! A wrong choice would serve old data as if it were new. So each rule here can only add a [`Doubt`].
+//!
+//! Outside an archive, only clocks show a rollback under one cluster ID. A wrong clock can hide that rollback.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::marker::PhantomData;
 
-use super::{Backup, Intent, Position, Standing, Survey};
-
-/// Two clocks that differ by more than this are no longer taken for the reason of a contradiction.
-const SKEW_MS_MAX: i64 = 10 * 60 * 1000;
-/// A backup that is later than the replacement of its cluster by more than this comes from a copy that still runs.
-const REPLACED_SKEW_MS_MAX: i64 = 60 * 1000;
+use super::clusters::{ClusterVerdict, Clusters};
+use super::contents::{Backup, SKEW_MS_MAX, Stamp, Standing, Survey};
+use crate::tools::backup::newest::{Evidence, Position, Verdict, newest};
 
 #[derive(Debug, PartialEq)]
 pub(crate) enum Choice<'a> {
@@ -55,12 +46,71 @@ pub(crate) enum Doubt {
     SeenAlive,
 }
 
-/// The backups and the intents of one owner.
+/// The evidence that manifests and the names in archives give for the backups of one cluster.
+struct Listed<'a>(PhantomData<&'a Backup>);
+
+impl<'a> Evidence for Listed<'a> {
+    type End = &'a Backup;
+    type Reach = Reach;
+    type Halt = Infallible;
+
+    fn reach(&self, backup: &Backup) -> Reach {
+        reach(backup)
+    }
+
+    fn may_be_stale(&self, backup: &Backup) -> bool {
+        backup.may_be_stale
+    }
+
+    fn contains(&self, newest: &[&Backup], other: &Backup) -> Result<Option<bool>, Infallible> {
+        let newest = newest[0];
+        if other.may_be_stale {
+            return Ok(Some(other.newest() <= newest.newest()));
+        }
+        // A snapshot outside the archive may be from before or after a rollback that the archive has recorded.
+        let has_abandoned = match other.standing {
+            Standing::Superseded => other.end > newest.end,
+            _ => other.newest() < other.end && other.end >= newest.end,
+        };
+        Ok((!has_abandoned || newest.standing != Standing::Unrecorded).then_some(true))
+    }
+
+    fn has_outlived(&self, other: &Backup, newest: &[&Backup]) -> bool {
+        let newest = newest[0];
+        let is_open =
+            other.standing != Standing::Superseded || newest.standing == Standing::Superseded;
+        let is_far_later =
+            !matches!(other.stamp, Stamp::Confirmed(_)) && other.to_ms > newest.to_ms + SKEW_MS_MAX;
+        let is_later = is_far_later || other.is_later_than(newest, newest.to_ms);
+        is_open && other.newest() < newest.newest() && is_later
+    }
+}
+
+/// Orders the backups of one cluster. The fields after `newest` only choose among backups of one state.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Reach {
+    is_open: bool,
+    newest: Option<Position>,
+    has_quorum: bool,
+    has_one_history: bool,
+    to_ms: i64,
+}
+
+fn reach(backup: &Backup) -> Reach {
+    Reach {
+        is_open: backup.standing != Standing::Superseded,
+        newest: backup.newest(),
+        has_quorum: !backup.may_be_stale,
+        has_one_history: backup.end == backup.newest(),
+        to_ms: backup.to_ms,
+    }
+}
+
+/// The backups and the records of one owner.
 pub(crate) struct Lineage<'a> {
     survey: &'a Survey,
-    /// The backups of each cluster ID, the newest last.
-    clusters: BTreeMap<u64, Vec<&'a Backup>>,
-    intents: Vec<&'a Intent>,
+    /// The backups of each cluster ascend by their [`Reach`].
+    pub(super) clusters: Clusters<'a>,
     /// See [`Survey::obstacles`].
     pub(crate) obstacles: Vec<String>,
     missing: Vec<&'a Backup>,
@@ -72,83 +122,64 @@ impl<'a> Lineage<'a> {
         for backup in survey.backups.iter().filter(|it| it.owner.as_deref() == Some(owner)) {
             clusters.entry(backup.cluster.unwrap_or(0)).or_default().push(backup);
         }
-        for backups in clusters.values_mut() {
-            backups.sort_by_key(|it| {
-                let is_open = it.standing != Standing::Superseded;
-                (is_open, it.newest(), !it.may_be_stale, it.end == it.newest(), it.to_ms)
-            });
-        }
+        clusters.values_mut().for_each(|backups| backups.sort_by_key(|backup| reach(backup)));
         let intents = survey.intents.iter().filter(|it| it.owner == owner).collect();
-        let obstacles = survey.obstacles(owner);
-        Self { survey, clusters, intents, obstacles, missing: survey.missing(owner) }
+        let clusters = Clusters { backups: clusters, intents };
+        Self {
+            survey,
+            clusters,
+            obstacles: survey.obstacles(owner),
+            missing: survey.missing(owner),
+        }
     }
 
     pub(crate) fn choose(&self) -> Choice<'a> {
-        let heads: Vec<u64> =
-            self.clusters.keys().copied().filter(|cluster| !self.is_left(*cluster)).collect();
-        let newest_of = |cluster: &u64| self.clusters[cluster].last().copied();
-        let mut candidates: Vec<&Backup> = heads.iter().filter_map(newest_of).collect();
-
-        // Find the one cluster that no restore has left.
-        if self.clusters.is_empty() {
-            candidates.extend(self.unowned());
-        }
-        if !self.obstacles.is_empty() {
-            return Choice::Doubt(Doubt::Defects, candidates);
-        }
-        let head = match heads[..] {
-            [] if self.clusters.is_empty() && candidates.is_empty() => return Choice::Nothing,
-            [] if self.clusters.is_empty() => {
-                return Choice::Doubt(Doubt::UnknownOwner, candidates);
+        let furthest_of = |clusters: &[u64]| -> Vec<&'a Backup> {
+            clusters.iter().filter_map(|cluster| self.clusters.backups(*cluster).last()).collect()
+        };
+        let (doubt, candidates) = match self.clusters.newest() {
+            ClusterVerdict::Newest(cluster) if self.obstacles.is_empty() => {
+                return self.choose_within(&self.clusters.backups[&cluster]);
             }
-            [] => {
-                let all = self.clusters.keys().filter_map(newest_of).collect();
-                return Choice::Doubt(Doubt::Unordered, all);
-            }
-            [head] => head,
-            _ => {
-                let is_parent =
-                    |it: &&Intent| heads.iter().any(|head| it.leaves.contains_key(head));
-                let doubt = if !self.confirmed().any(|it| is_parent(&it)) {
-                    Doubt::Unordered
-                } else if candidates.iter().any(|it| it.may_be_stale) {
-                    Doubt::Stale
-                } else {
-                    Doubt::Fork
-                };
-                return Choice::Doubt(doubt, candidates);
+            ClusterVerdict::Newest(cluster) => (Doubt::Defects, furthest_of(&[cluster])),
+            ClusterVerdict::Nothing => (Doubt::UnknownOwner, self.unowned().collect()),
+            ClusterVerdict::Unordered(clusters) => (Doubt::Unordered, furthest_of(&clusters)),
+            ClusterVerdict::Fork(clusters) => {
+                let candidates = furthest_of(&clusters);
+                let has_stale = candidates.iter().any(|backup| backup.may_be_stale);
+                (if has_stale { Doubt::Stale } else { Doubt::Fork }, candidates)
             }
         };
-        self.choose_within(&self.clusters[&head], candidates[0])
+        match self.obstacles.is_empty() {
+            true if candidates.is_empty() => Choice::Nothing,
+            true => Choice::Doubt(doubt, candidates),
+            false => Choice::Doubt(Doubt::Defects, candidates),
+        }
     }
 
-    /// Looks for reasons to doubt `newest`, which has the highest revision among the `backups` of its cluster.
-    fn choose_within(&self, backups: &[&'a Backup], newest: &'a Backup) -> Choice<'a> {
-        let mut current = backups.iter().copied().filter(|it| !it.may_be_stale);
-        if newest.may_be_stale {
-            let candidates = [newest].into_iter().chain(current.next_back());
-            return Choice::Doubt(Doubt::Stale, candidates.collect());
-        }
-        if newest.standing == Standing::Disputed {
-            let disputed = current.filter(|it| it.standing == Standing::Disputed);
-            return Choice::Doubt(Doubt::Diverged, disputed.collect());
-        }
-        let contradicts = |it: &&Backup| {
-            let is_later = it.newest() < newest.newest() && it.to_ms > newest.to_ms + SKEW_MS_MAX;
-            // A snapshot outside the archive may be from before or after a rollback.
-            let may_be_abandoned = newest.standing == Standing::Unrecorded
-                && it.newest() < it.end
-                && it.end >= newest.end;
-            let has_lost_successor = it.standing == Standing::Superseded
-                && it.end > newest.end
-                && newest.standing == Standing::Unrecorded;
-            is_later && it.standing != Standing::Superseded
-                || may_be_abandoned
-                || has_lost_successor
+    /// Chooses among the backups of one cluster.
+    fn choose_within(&self, backups: &[&'a Backup]) -> Choice<'a> {
+        let Ok(verdict) = newest(&Listed(PhantomData), backups);
+        let is_disputed = |backup: &&Backup| backup.standing == Standing::Disputed;
+        let newest = match verdict {
+            Verdict::Nothing => return Choice::Nothing,
+            Verdict::Newest(ends) | Verdict::Rivals(ends) if is_disputed(&ends[0]) => {
+                let disputed = backups.iter().copied().filter(is_disputed);
+                return Choice::Doubt(Doubt::Diverged, disputed.collect());
+            }
+            Verdict::Rivals(ends) => {
+                let latest = ends[1..].iter().copied().max_by_key(|backup| backup.to_ms);
+                return Choice::Doubt(
+                    Doubt::Diverged,
+                    [ends[0]].into_iter().chain(latest).collect(),
+                );
+            }
+            Verdict::Stale { stale, newest } => {
+                return Choice::Doubt(Doubt::Stale, [stale].into_iter().chain(newest).collect());
+            }
+            Verdict::Newest(ends) => ends[0],
         };
-        if let Some(later) = current.filter(contradicts).max_by_key(|it| it.to_ms) {
-            return Choice::Doubt(Doubt::Diverged, vec![newest, later]);
-        }
+
         // A release names no owner: after a rollback of the image, or in a lost cluster that an empty one has followed.
         // Each `resume` begins above all these revisions, so one choice ends this doubt.
         let was_restored = self.descends_from_restore(newest.cluster);
@@ -165,8 +196,8 @@ impl<'a> Lineage<'a> {
     /// Returns whether a restore from this target has created the cluster, or a cluster that it succeeds.
     fn descends_from_restore(&self, mut cluster: Option<u64>) -> bool {
         // The bound ends a circle of successions.
-        for _ in 0..self.intents.len() {
-            let mut own = self.intents.iter().filter(|it| Some(it.cluster) == cluster);
+        for _ in 0..self.clusters.intents.len() {
+            let mut own = self.clusters.intents.iter().filter(|it| Some(it.cluster) == cluster);
             if own.clone().any(|it| !it.is_succession()) {
                 return true;
             }
@@ -182,7 +213,7 @@ impl<'a> Lineage<'a> {
 
     /// Returns the backups of the owner, each cluster's newest last.
     pub(crate) fn own(&self) -> Vec<&'a Backup> {
-        self.clusters.values().flatten().copied().collect()
+        self.clusters.backups.values().flatten().copied().collect()
     }
 
     /// Returns the backups of the owner that are new or longer since an `earlier` survey. A heartbeat counts too.
@@ -196,13 +227,15 @@ impl<'a> Lineage<'a> {
     pub(crate) fn highest_revision(&self) -> Option<i64> {
         let saved = self.eligible().chain(self.missing.iter().copied());
         let saved = saved.filter_map(|backup| Some(backup.end?.revision));
-        let started = self.intents.iter().map(|intent| intent.start_revision);
+        let started = self.clusters.intents.iter().map(|intent| intent.start_revision);
         self.survey.above_unknown_starts(saved.chain(started).max())
     }
 
     /// Returns the end of each cluster. A start from the newest state leaves them all, and so does a person's choice.
     pub(crate) fn ends(&self) -> BTreeMap<u64, Position> {
-        let mut ends = BTreeMap::from_iter(self.clusters.keys().map(|id| (*id, self.end(*id))));
+        let mut ends = BTreeMap::from_iter(
+            self.clusters.backups.keys().map(|id| (*id, self.clusters.end(*id))),
+        );
         let missing = self.missing.iter().filter(|it| it.owner.is_some());
         for (cluster, end) in missing.filter_map(|it| it.cluster.zip(it.end)) {
             ends.entry(cluster).and_modify(|held| *held = end.max(*held)).or_insert(end);
@@ -212,10 +245,11 @@ impl<'a> Lineage<'a> {
 
     /// Returns the ends that a restore in place leaves: those of the `given_up` clusters, and of their ancestors.
     pub(crate) fn ends_behind(&self, given_up: &BTreeSet<u64>) -> BTreeMap<u64, Position> {
-        let intents = || self.intents.iter().filter(|it| given_up.contains(&it.cluster));
+        let intents = || self.clusters.intents.iter().filter(|it| given_up.contains(&it.cluster));
         let mut ends = self.ends();
         ends.retain(|cluster, _| {
-            given_up.contains(cluster) || intents().any(|intent| self.is_left_by(intent, *cluster))
+            given_up.contains(cluster)
+                || intents().any(|intent| self.clusters.is_left_by(intent, *cluster))
         });
         // The replaced cluster may make its first backup while the restore runs.
         for cluster in given_up {
@@ -250,44 +284,6 @@ impl<'a> Lineage<'a> {
 
     fn unowned(&self) -> impl Iterator<Item = &'a Backup> + use<'a> {
         self.survey.backups.iter().filter(|backup| backup.owner.is_none())
-    }
-
-    fn confirmed(&self) -> impl Iterator<Item = &'a Intent> {
-        self.intents.iter().copied().filter(|it| self.clusters.contains_key(&it.cluster))
-    }
-
-    fn end(&self, cluster: u64) -> Position {
-        self.backups(cluster).filter_map(|backup| backup.end).max().unwrap_or_default()
-    }
-
-    pub(super) fn backups(&self, cluster: u64) -> impl Iterator<Item = &'a Backup> {
-        self.clusters.get(&cluster).into_iter().flatten().copied()
-    }
-
-    fn is_left(&self, cluster: u64) -> bool {
-        self.confirmed().any(|intent| self.is_left_by(intent, cluster))
-    }
-
-    fn is_left_by(&self, intent: &Intent, cluster: u64) -> bool {
-        let Some(held) = intent.leaves.get(&cluster).filter(|_| intent.cluster != cluster) else {
-            return false;
-        };
-        // The target may already have held a fork when the succession was recorded. Only the times show that.
-        if let Some(replaced_ms) = intent.replaced_ms {
-            let limit_ms = replaced_ms.saturating_add(REPLACED_SKEW_MS_MAX);
-            let has_gone_on = self.backups(cluster).any(|backup| backup.to_ms > limit_ms);
-            return self.end(cluster) <= *held && !has_gone_on;
-        }
-        if self.end(cluster) <= *held {
-            return true;
-        }
-        // A replaced cluster serves while its restore runs, and the operator stops it before the successor serves.
-        // So its backups may go beyond the intent. If they are later than the successor's, a copy of its PVCs runs.
-        let began_ms = self.backups(intent.cluster).map(|backup| backup.from_ms).min();
-        let has_outlived = |backup: &Backup| {
-            backup.end > Some(*held) && began_ms.is_some_and(|it| backup.to_ms > it + SKEW_MS_MAX)
-        };
-        intent.replaces == Some(cluster) && !self.backups(cluster).any(has_outlived)
     }
 }
 

@@ -8,21 +8,11 @@
 //!
 //! An unreadable intent also orders no clusters, which `choice` takes for a doubt.
 
-use super::{Backup, Choice, Lineage, Survey};
+use super::choice::{Choice, Lineage};
+use super::contents::{Backup, Survey};
 
 /// Each automatic start begins this far above the recorded revisions.
 const START_REVISIONS: i64 = 1_000_000_000;
-
-/// The parts of a target that are gone, offline or denied.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Gaps {
-    /// The snapshots of which only the manifest is left.
-    pub(super) missing: Vec<Backup>,
-    /// The path of each unreadable intent, and the cluster ID in that path.
-    pub(super) intents: Vec<(String, Option<u64>)>,
-    /// The error of each unreadable record.
-    pub(crate) refusals: Vec<String>,
-}
 
 impl Survey {
     /// Describes each defect and each gap that forbids an automatic start of `owner`.

@@ -14,22 +14,29 @@
 //! earlier intents if it may. Only the last attempt orders clusters. Release 0.4 reads an intent under any name.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 
-use super::{READS_IN_FLIGHT, RECORD_BYTES_MAX, REVISION_MAX, Read, read};
-use crate::tools::backup::location::{Folder, Location, LocationError};
+use crate::tools::backup::location::{Folder, LocationError, StoreRefusal};
+use crate::tools::backup::newest::Position;
 
 pub(super) const INTENTS: &str = "quorate-restores";
+/// The objects that a survey requests at the same time.
+pub(super) const READS_IN_FLIGHT: usize = 8;
+/// A longer manifest or intent is corrupt.
+pub(super) const RECORD_BYTES_MAX: u64 = 1 << 20;
+/// Leaves space for bumps above any recorded revision.
+pub(super) const REVISION_MAX: i64 = 1 << 61;
 
-/// A point in the history of one cluster. A change of users keeps the revision.
-#[derive(Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Position {
-    pub(crate) revision: i64,
-    /// See [`users_version`](crate::tools::backup::archive::users_version).
-    pub(crate) users: u64,
+/// The response to a read of a listed object.
+pub(super) enum Read {
+    Found(Bytes),
+    Absent,
+    /// The object is offline or denied.
+    Refused(LocationError),
 }
 
 /// A restore that has begun, or a succession. The first backup of its cluster confirms it.
@@ -49,6 +56,9 @@ pub(crate) struct Intent {
     pub(crate) replaced_ms: Option<i64>,
     /// The clusters that the restored one succeeds, each as far as the target held it.
     pub(crate) leaves: BTreeMap<u64, Position>,
+    /// The time of the upload, by the store's clock. Only a listing has it.
+    #[serde(skip)]
+    pub(crate) stored_ms: Option<i64>,
 }
 
 impl Intent {
@@ -87,6 +97,7 @@ pub(super) struct IntentName {
     /// `None` for a succession.
     attempt: Option<u32>,
     pub(super) path: String,
+    pub(super) stored_ms: Option<i64>,
 }
 
 impl IntentName {
@@ -97,11 +108,23 @@ impl IntentName {
             cluster: ids.split('-').next().and_then(|id| u64::from_str_radix(id, 16).ok()),
             attempt: attempt.parse().ok().filter(|_| !ids.contains('-')),
             path: format!("{INTENTS}/{name}"),
+            stored_ms: None,
         })
     }
 }
 
-pub(super) async fn list_intents(folder: &Folder) -> Result<Vec<IntentName>, LocationError> {
+/// Lists the intents with their times. Their folder must exist.
+pub(super) async fn list_stored_intents(target: &Folder) -> Result<Vec<IntentName>, LocationError> {
+    let files = target.subfolder(INTENTS)?.entries().await?.files;
+    let names = files.iter().filter_map(|file| {
+        Some(IntentName { stored_ms: Some(file.stored_by_ms), ..IntentName::parse(&file.name)? })
+    });
+    let mut names: Vec<IntentName> = names.collect();
+    names.sort();
+    Ok(names)
+}
+
+async fn list_intents(folder: &Folder) -> Result<Vec<IntentName>, LocationError> {
     let mut names = Vec::new();
     folder.list(INTENTS, "", &mut |name| names.extend(IntentName::parse(name))).await?;
     names.sort();
@@ -125,16 +148,15 @@ pub(super) async fn read_intents<'a>(
 }
 
 /// Stores an intent. It supersedes those of earlier attempts with the same cluster ID.
-pub(crate) async fn record(target: &Location, intent: &Intent) -> Result<(), LocationError> {
-    let folder = Folder::open_target(target)?;
-    let mut earlier = list_intents(&folder).await?;
+pub(crate) async fn record(folder: &Folder, intent: &Intent) -> Result<(), LocationError> {
+    let mut earlier = list_intents(folder).await?;
     earlier.retain(|name| name.cluster == Some(intent.cluster) && name.attempt.is_some());
     earlier.retain(|_| !intent.is_succession());
     let attempt = earlier.last().and_then(|name| name.attempt).map_or(0, u64::from) + 1;
 
     // An earlier attempt may have served, so its revision stays on record.
     let mut intent = intent.clone();
-    for (_, content) in read_intents(&folder, &earlier).await? {
+    for (_, content) in read_intents(folder, &earlier).await? {
         if let Read::Found(bytes) = content
             && let Some(stored) = Intent::decode(&bytes)
         {
@@ -145,9 +167,9 @@ pub(crate) async fn record(target: &Location, intent: &Intent) -> Result<(), Loc
     let name = intent.name(attempt);
     let path = format!("{INTENTS}/{name}");
     let json = serde_json::to_vec(&intent).expect("an intent has only texts and numbers");
-    put_once(&folder, &path, json.into()).await?;
+    put_once(folder, &path, json.into()).await?;
     // A listing that lacks this object may also have lacked the backups.
-    target.join(INTENTS).join(&name).check_listed().await?;
+    folder.subfolder(INTENTS)?.check_listed(&name).await?;
     // A refusal only leaves intents that the new intent supersedes.
     let _ = folder.delete(earlier.into_iter().map(|name| name.path).collect()).await;
     Ok(())
@@ -163,6 +185,28 @@ async fn put_once(folder: &Folder, path: &str, bytes: Bytes) -> Result<(), Locat
     match folder.get(path, 0, RECORD_BYTES_MAX).await {
         Ok(Some(found)) if found == bytes => Ok(()),
         _ => stored,
+    }
+}
+
+pub(super) async fn read(
+    folder: &Folder,
+    path: &str,
+    bytes_max: u64,
+) -> Result<Read, LocationError> {
+    match folder.get(path, 0, bytes_max).await {
+        Err(error) if is_refusal(&error) => Ok(Read::Refused(error)),
+        found => Ok(found?.map_or(Read::Absent, Read::Found)),
+    }
+}
+
+/// Returns whether an object is offline or denied. No retry helps then.
+pub(super) fn is_refusal(error: &LocationError) -> bool {
+    match error {
+        LocationError::Refused { refusal, .. } => {
+            matches!(refusal, StoreRefusal::Offline | StoreRefusal::Denied)
+        }
+        LocationError::File { error, .. } => error.kind() == ErrorKind::PermissionDenied,
+        _ => false,
     }
 }
 

@@ -18,7 +18,9 @@
 //! A restore raises the revision, and a successor may overtake its parent before its first backup. Then only the times
 //! show a fork that has ended before the record.
 
-use super::{Backup, Intent, Lineage, Survey, record};
+use super::choice::Lineage;
+use super::contents::{Backup, Survey};
+use super::records::{Intent, record};
 use crate::tools::backup::archive::ArchiveError;
 use crate::tools::backup::location::{Folder, Location};
 
@@ -57,9 +59,9 @@ impl Successions {
         for (at, intent) in self.0.iter().enumerate() {
             if folder.size(&intent.path()).await?.is_none() {
                 // This survey has the previous succession, so the new one also leaves all ancestors.
-                let survey = Survey::of(target).await?;
+                let survey = Survey::of(&folder).await?;
                 let Some(completed) = completed(&self.0[at..], &survey) else { return Ok(false) };
-                record(target, &completed).await?;
+                record(&folder, &completed).await?;
             }
         }
         Ok(true)
@@ -71,11 +73,12 @@ pub(super) fn completed(chain: &[Intent], survey: &Survey) -> Option<Intent> {
     let succession = chain.first()?;
     let replaced = succession.replaces?;
     let lineage = Lineage::of(survey, &succession.owner);
-    let of_successors = chain.iter().flat_map(|intent| lineage.backups(intent.cluster));
+    let of_successors = chain.iter().flat_map(|intent| lineage.clusters.backups(intent.cluster));
     let first_revision = of_successors.filter_map(|backup| backup.from_revision).min()?;
 
     let is_current = |backup: &&Backup| !backup.may_be_stale;
-    let ends = lineage.backups(replaced).filter(is_current).filter_map(|backup| backup.end);
+    let ends =
+        lineage.clusters.backups(replaced).filter(is_current).filter_map(|backup| backup.end);
     let held = ends.filter(|end| end.revision <= first_revision).max().unwrap_or_default();
     let mut leaves = lineage.ends_behind(&[replaced].into());
     leaves.insert(replaced, held);

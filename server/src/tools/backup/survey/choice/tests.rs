@@ -1,7 +1,8 @@
 //! Named cases, and histories of losses and restores from a seed.
 
 use super::*;
-use crate::tools::backup::survey::{Defect, succession};
+use crate::tools::backup::survey::contents::Defect;
+use crate::tools::backup::survey::{Intent, succession};
 
 const OWNER: &str = "shop/demo";
 const HOUR_MS: i64 = 3_600_000;
@@ -20,6 +21,7 @@ fn snapshot(cluster: u64, revision: i64, hour: i64) -> Backup {
         end: Some(at(revision)),
         from_ms: hour * HOUR_MS,
         to_ms: hour * HOUR_MS,
+        stamp: Stamp::Stored(hour * HOUR_MS),
         ..Backup::default()
     }
 }
@@ -59,11 +61,44 @@ fn only_a_target_without_candidates_starts_empty() {
 
 #[test]
 fn revisions_order_the_backups_of_one_cluster() {
-    let skewed = Backup { to_ms: HOUR_MS + 90_000, ..snapshot(1, 5, 1) };
-    assert_eq!(outcome(&[snapshot(1, 9, 1), skewed], &[]), "1-9");
     assert_eq!(outcome(&[snapshot(1, 9, 1), snapshot(1, 5, 2)], &[]), "Diverged 1-9 1-5");
     let with_user = Backup { end: Some(Position { revision: 9, users: 2 }), ..snapshot(1, 0, 1) };
     assert_eq!(outcome(&[with_user, snapshot(1, 9, 1)], &[]), "1-0");
+}
+
+/// Moves a snapshot by the saver's clock and by the store's clock.
+fn shifted(backup: Backup, saved_ms: i64, stored_ms: i64) -> Backup {
+    let stamp = Stamp::Stored(backup.to_ms + stored_ms);
+    Backup { from_ms: backup.from_ms + saved_ms, to_ms: backup.to_ms + saved_ms, stamp, ..backup }
+}
+
+#[test]
+fn store_tells_a_rollback_from_skew() {
+    let lower = |saved_ms, stored_ms| shifted(snapshot(1, 5, 1), saved_ms, stored_ms);
+    let higher = |stored_ms| shifted(snapshot(1, 9, 1), 0, stored_ms);
+    assert_eq!(outcome(&[higher(10), lower(300, 310)], &[]), "Diverged 1-9 1-5");
+    assert_eq!(outcome(&[higher(10), lower(90_000, -5000)], &[]), "1-9", "a clock is ahead");
+    assert_eq!(outcome(&[higher(2000), lower(30, 2100)], &[]), "1-9", "both saves ran at once");
+    let copied = [higher(100_010), lower(90_000, 100_000)];
+    assert_eq!(outcome(&copied, &[]), "Diverged 1-9 1-5", "a copy has any order");
+}
+
+#[test]
+fn idle_original_outlives_its_drill() {
+    let started = |stored_ms| [Intent { stored_ms: Some(stored_ms), ..intent(2, &[(1, 90)]) }];
+    let drill = snapshot(2, 99, 4);
+    let outcome = |original, intent_ms| outcome(&[original, drill.clone()], &started(intent_ms));
+    assert_eq!(outcome(snapshot(1, 90, 5), 2 * HOUR_MS), "Fork 1-90 2-99");
+    assert_eq!(
+        outcome(snapshot(1, 90, 3), 2 * HOUR_MS),
+        "Fork 1-90 2-99",
+        "before the drill saves"
+    );
+    assert_eq!(outcome(snapshot(1, 90, 5), 9 * HOUR_MS), "Fork 1-90 2-99", "in a copy");
+    let archive = Backup { stamp: Stamp::Confirmed(3 * HOUR_MS), ..snapshot(1, 90, 3) };
+    assert_eq!(outcome(archive, 2 * HOUR_MS), "Fork 1-90 2-99", "a heartbeat");
+    let lost = shifted(snapshot(1, 90, 1), 24 * HOUR_MS, 0);
+    assert_eq!(outcome(lost, 2 * HOUR_MS), "2-99", "the clock of a lost cluster was ahead");
 }
 
 #[test]

@@ -12,10 +12,16 @@
 //! A note of a defect changes what `status` offers, and makes the archiver take a new base. A restore does not rely
 //! on it, so a repaired object works at once.
 
-use super::names::{fields, hex, revision, time};
-use super::{Archive, ArchiveError, BaseName, ChunkName, Seen, Span, TimelineId};
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
 
-pub(super) const NOTES: &str = "notes";
+use bytes::Bytes;
+
+use super::names::{
+    BaseName, ChunkName, End, Identity, Span, TimelineId, fields, hex, revision, time,
+};
+
+pub(crate) const NOTES: &str = "notes";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Note {
@@ -23,9 +29,9 @@ pub(crate) enum Note {
     Chunk(TimelineId, ChunkName),
     /// A clock was wrong, before or after the start of this timeline. So these times are in dispute.
     Clock(TimelineId, Span),
-    /// The only note with a content. See [`order`](super::order).
+    /// The only note with a content. See `model::order`.
     Order(OrderName),
-    /// An announcement, with the random number of its command. See [`gate`](super::gate).
+    /// An announcement, with the random number of its command. See `model::gate`.
     Delete(u32, Victim),
 }
 
@@ -51,11 +57,11 @@ pub(crate) enum Victim {
 }
 
 impl Note {
-    pub(super) fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         format!("{NOTES}/{}", self.file_name())
     }
 
-    pub(super) fn order(&self) -> Option<OrderName> {
+    pub(crate) fn order(&self) -> Option<OrderName> {
         if let Self::Order(name) = self { Some(*name) } else { None }
     }
 
@@ -76,7 +82,7 @@ impl Note {
         }
     }
 
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let note = match text.split_once('-')? {
             ("base", name) => Self::Base(BaseName::parse(name)?),
             ("chunk", rest) => {
@@ -114,13 +120,82 @@ impl Note {
     }
 }
 
-impl Archive {
-    pub(crate) async fn add_note(&self, note: &Note) -> Result<(), ArchiveError> {
-        self.add(&note.path(), bytes::Bytes::new()).await
+/// The archive as a writer has listed it, before its linearizable read.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Seen {
+    /// The highest ID that any object names.
+    pub(crate) highest: Option<TimelineId>,
+    /// The number for the writer's note.
+    pub(crate) sequence: u64,
+    /// Ascending.
+    pub(crate) ends: Vec<End>,
+}
+
+impl Seen {
+    /// Returns the content of a note: the path of each end on a line, and a line with a checksum.
+    pub(crate) fn encode(&self, name: OrderName) -> Bytes {
+        let mut text: String = self.ends.iter().map(|end| end.path() + "\n").collect();
+        let sum = checksum(name, &text);
+        writeln!(text, "{sum:08x}").expect("a string takes any text");
+        text.into()
+    }
+}
+
+fn checksum(name: OrderName, lines: &str) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(Note::Order(name).path().as_bytes()), lines.as_bytes())
+}
+
+/// The ends that a note names.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Cover {
+    /// Retention's copy of a snapshot has the time and the identity of its link.
+    bases: Vec<(i64, Identity)>,
+    chunks: BTreeMap<(TimelineId, u32), ChunkName>,
+}
+
+impl Cover {
+    pub(crate) fn decode(name: OrderName, bytes: &[u8]) -> Option<Self> {
+        let text = str::from_utf8(bytes).ok()?;
+        let (lines, sum) = text.split_at_checked(text.len().checked_sub("01234567\n".len())?)?;
+        if sum != format!("{:08x}\n", checksum(name, lines)) {
+            return None;
+        }
+        let mut cover = Self::default();
+        for end in lines.lines().filter_map(End::parse) {
+            match end {
+                End::Base(base) => cover.bases.push((base.time_ms, base.identity)),
+                End::Chunk(id, chunk) => cover.chunks.extend([((id, chunk.writer), chunk)]),
+            }
+        }
+        Some(cover)
     }
 
-    /// Records the order. The writer calls this before it stores the state, so that no reader takes it for a release.
-    pub(crate) async fn add_order(&self, name: OrderName, seen: &Seen) -> Result<(), ArchiveError> {
-        self.add(&Note::Order(name).path(), seen.encode(name)).await
+    pub(crate) fn has(&self, end: &End) -> bool {
+        match end {
+            End::Base(base) => self.bases.contains(&(base.time_ms, base.identity)),
+            End::Chunk(id, chunk) => {
+                self.chunks.get(&(*id, chunk.writer)).is_some_and(|it| chunk.reach() <= it.reach())
+            }
+        }
+    }
+}
+
+impl OrderName {
+    /// Whether the note's writer has stored this end.
+    pub(crate) fn is_from_writer_of(&self, end: &End) -> bool {
+        match end {
+            End::Base(base) => {
+                let is_same_read =
+                    (base.time_ms, base.identity.revision) == (self.time_ms, self.revision);
+                is_same_read && !base.may_be_stale
+            }
+            End::Chunk(_, chunk) => chunk.writer == self.writer,
+        }
+    }
+
+    /// Whether an end has the state that the note's writer has read, or a later state.
+    pub(crate) fn is_reached_by(&self, end: &End) -> bool {
+        let is_in_timeline = matches!(end, End::Base(_)) || end.timeline() >= self.timeline;
+        self.is_from_writer_of(end) && is_in_timeline && end.revision() >= self.revision
     }
 }

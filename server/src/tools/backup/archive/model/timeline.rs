@@ -1,6 +1,6 @@
 //! Computes the revisions and times that one timeline can restore.
 //!
-//! [`Graph::offer`] cuts a timeline down to the states that have a path. Its names then give the ranges. Each sequence
+//! `offers` cuts a timeline down to the states that have a path. Its names then give the ranges. Each sequence
 //! of revisions without a hole begins with a base, its *root*, and has one range for each span of confirmed times.
 
 use std::collections::BTreeMap;
@@ -8,9 +8,9 @@ use std::ops::RangeInclusive;
 
 use serde_json::{Value, json};
 
-use super::graph::{Answer, Graph};
-use super::planner::{ANY_BASE, Reachable};
-use super::{BaseName, ChunkName, Reason, Span, TimelineId, TimelineName, time_text};
+use crate::tools::backup::archive::format::{
+    BaseName, ChunkName, Reason, Span, TimelineId, TimelineName, time_text,
+};
 
 /// Restorable revisions and times of one timeline. Both ends are included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,42 +34,16 @@ impl Range {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Timeline {
-    pub(super) name: TimelineName,
+pub(crate) struct Timeline {
+    pub(crate) name: TimelineName,
     /// Ascending.
-    pub(super) chunks: Vec<ChunkName>,
+    pub(crate) chunks: Vec<ChunkName>,
     /// Bases that are known to belong to the timeline. They include each root.
-    pub(super) bases: Vec<BaseName>,
+    pub(crate) bases: Vec<BaseName>,
     /// The times at which a segment has seen the revisions of the roots.
     pub(super) root_times_ms: BTreeMap<BaseName, i64>,
     /// The highest rank of a saved snapshot that is proven to belong to the timeline, or 0.
     pub(super) saved_rank: u64,
-}
-
-impl Graph {
-    /// Returns the revisions and times of a timeline whose states have a path. Its names no longer name objects.
-    pub(super) fn offer(&self, timeline: &Timeline) -> Answer<Timeline> {
-        let id = timeline.name.id;
-        let own = timeline.bases.iter().filter(|it| it.timeline == id && self.defect(it).is_none());
-        let mut offer = Timeline::new(timeline.name, Vec::new(), own.copied().collect());
-        for Reachable { run, from, root } in self.reachable(id, ANY_BASE)? {
-            let times = Span { from_ms: self.seen_ms(run, from)?, to_ms: i64::MAX };
-            offer.chunks.extend(run.chunks.iter().filter(|it| it.last >= from).map(|it| {
-                ChunkName {
-                    after: it.after.max(from),
-                    span: it.span.overlap(times).unwrap_or_default(),
-                    ..*it
-                }
-            }));
-            offer.bases.extend(root.filter(|root| !offer.bases.contains(root)));
-            for base in offer.bases.iter().filter(|base| base.identity.revision == from) {
-                let time_ms = offer.root_times_ms.entry(*base).or_insert(i64::MAX);
-                *time_ms = times.from_ms.min(*time_ms);
-            }
-        }
-        offer.condense();
-        Ok(offer)
-    }
 }
 
 impl Timeline {
@@ -112,7 +86,7 @@ impl Timeline {
     }
 
     /// Returns the runs in ascending order. A base outside all chunks is a run of one revision.
-    pub(super) fn runs(&self) -> Vec<RangeInclusive<i64>> {
+    pub(crate) fn runs(&self) -> Vec<RangeInclusive<i64>> {
         let bases = self.bases.iter().map(|base| (base.identity.revision, base.identity.revision));
         let mut parts: Vec<_> =
             self.chunks.iter().map(|it| (it.after, it.last)).chain(bases).collect();
@@ -125,7 +99,7 @@ impl Timeline {
         parts.into_iter().map(|(from, to)| from..=to).collect()
     }
 
-    pub(super) fn root(&self, run: &RangeInclusive<i64>) -> Option<&BaseName> {
+    pub(crate) fn root(&self, run: &RangeInclusive<i64>) -> Option<&BaseName> {
         let bases = self.bases.iter().filter(|base| run.contains(&base.identity.revision));
         bases.min_by_key(|base| (base.identity.revision, self.time_ms(base)))
     }
@@ -224,8 +198,8 @@ impl Timeline {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Identity;
     use super::*;
+    use crate::tools::backup::archive::format::Identity;
 
     /// Chunks are `(after, last, from_ms, to_ms)`, and bases are `(revision, time_ms)`.
     fn timeline(chunks: &[(i64, i64, i64, i64)], bases: &[(i64, i64)]) -> Timeline {

@@ -8,26 +8,25 @@
 use std::collections::BTreeSet;
 
 use super::graph::{Answer, Graph, Need, Run, Segment, State};
-use super::signature::UNKNOWN;
-use super::{BaseName, ChunkName, Signature, TimelineId};
+use crate::tools::backup::archive::format::{BaseName, ChunkName, Signature, TimelineId, UNKNOWN};
 
 /// Says whether a path in a timeline may begin with a base.
-pub(super) type Allowed<'a> = &'a dyn Fn(TimelineId, &BaseName) -> bool;
-pub(super) const ANY_BASE: Allowed<'static> = &|_, _| true;
+pub(crate) type Allowed<'a> = &'a dyn Fn(TimelineId, &BaseName) -> bool;
+pub(crate) const ANY_BASE: Allowed<'static> = &|_, _| true;
 
 /// The part of a chunk that a path uses. The chunk may go on into another branch.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Step {
-    pub(super) name: ChunkName,
+pub(crate) struct Step {
+    pub(crate) name: ChunkName,
     /// The revision before the part, and the last revision of the part.
-    pub(super) after: i64,
-    pub(super) last: i64,
+    pub(crate) after: i64,
+    pub(crate) last: i64,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Path {
-    pub(super) base: BaseName,
-    pub(super) steps: Vec<Step>,
+pub(crate) struct Path {
+    pub(crate) base: BaseName,
+    pub(crate) steps: Vec<Step>,
 }
 
 /// A run up to a revision, in the past of some state.
@@ -104,7 +103,7 @@ impl<'a> Past<'a> {
 
 impl Graph {
     /// Returns the path from the nearest allowed base. Its joints are checked, but its objects may still prove corrupt.
-    pub(super) fn plan(&self, state: State, is_allowed: Allowed<'_>) -> Answer<Option<Path>> {
+    pub(crate) fn plan(&self, state: State, is_allowed: Allowed<'_>) -> Answer<Option<Path>> {
         let is_usable =
             |base: &&BaseName| self.defect(base).is_none() && is_allowed(state.timeline(), base);
         match state {
@@ -145,6 +144,33 @@ impl Graph {
         self.read_all(chunks).map(|()| Some(path))
     }
 
+    /// Returns the first of some states that has a path. Reads that path only if a defect could change the choice.
+    pub(super) fn first_restorable(&self, states: &[State]) -> Answer<Option<State>> {
+        for (position, &state) in states.iter().enumerate() {
+            let shares_paths = |other: &State| {
+                let is_followed =
+                    matches!((state, other), (State::Followed(..), State::Followed(..)));
+                is_followed
+                    && (other.timeline(), other.revision()) == (state.timeline(), state.revision())
+            };
+            let path = match states[position + 1..].iter().all(shares_paths) {
+                true => self.plan(state, ANY_BASE)?,
+                false => self.prove(state, ANY_BASE)?,
+            };
+            if path.is_some() && self.lock(state)?.is_none() {
+                return Ok(Some(state));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the runs in the past of a run's end, each with its last revision in that past.
+    pub(super) fn past_of(&self, run: &Run) -> Answer<Vec<(&Run, i64)>> {
+        let mut past = Past::of(self, run.segment, run.last);
+        while past.next_leg()?.is_some() {}
+        Ok(past.legs.iter().map(|leg| (leg.run, leg.last)).collect())
+    }
+
     pub(super) fn read_all(
         &self,
         chunks: impl Iterator<Item = (TimelineId, ChunkName)>,
@@ -152,7 +178,7 @@ impl Graph {
         let mut unread: Vec<_> =
             chunks.filter(|it| !self.learned.chunks.contains_key(it)).collect();
         unread.dedup();
-        if unread.is_empty() { Ok(()) } else { Err(Need::Chunks(unread)) }
+        if unread.is_empty() { Ok(()) } else { Err(Need::Chunks(unread).into()) }
     }
 
     /// Returns the parts of a timeline's runs whose states have a path. This is [`Graph::plan`] for all states at once.
@@ -182,7 +208,7 @@ impl Graph {
     }
 
     /// Whether two runs have one state at a revision. Without the key, a restore fails later, and `status` goes by names.
-    fn joins(&self, one: &Run, other: &Run, revision: i64) -> Answer<bool> {
+    pub(super) fn joins(&self, one: &Run, other: &Run, revision: i64) -> Answer<bool> {
         let signature = self.sighting(one, revision)?.signature;
         Ok(signature.matches(self.sighting(other, revision)?.signature) != Some(false))
     }
@@ -292,10 +318,10 @@ impl Graph {
         let Some(base) = readable.min_by_key(|base| (base.identity.revision, base.timeline)) else {
             return Ok(Signature::default());
         };
-        let keys =
-            self.learned.histories.get(&(base, revision)).ok_or(Need::History(base, revision))?;
+        let past = self.past_keys(base, revision)?;
+        let keys = if past.is_compacted { UNKNOWN } else { past.digest };
         let users = self.facts[&base].signature.users;
-        Ok(Signature { keys: keys.unwrap_or(UNKNOWN), users, ..Signature::default() })
+        Ok(Signature { keys, users, ..Signature::default() })
     }
 
     /// Returns a time by which a run's writer had seen a revision.

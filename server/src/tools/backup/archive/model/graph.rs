@@ -11,25 +11,43 @@
 //! A *segment* is the chunks of one writer in one timeline. That is one connection, so a segment cannot fork, and has
 //! one clock. A *run* is a part of a segment without a missing or unreadable chunk.
 //!
-//! The graph begins with names and links. A question that needs more fails with a [`Need`]. `Archive::ask` then reads
+//! The graph begins with names and links. A question that needs more fails with a [`Need`]. `Reader::ask` then reads
 //! that object, adds the fact, and asks again. So reads stay lazy, and an abandoned history needs no key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::catalog::Names;
-use super::chunk::Chunk;
-use super::lineage::Descent;
-use super::order::{Cover, End};
-use super::{
-    ArchiveError, BaseName, ChunkName, Note, OrderName, Signature, TimelineId, TimelineName,
+use super::outline::Outline;
+use crate::tools::backup::archive::error::ArchiveError;
+use crate::tools::backup::archive::format::{
+    BaseName, Chunk, ChunkName, Cover, End, Names, Note, OrderName, Signature, TimelineId,
+    TimelineName,
 };
 
-/// The result of a question, or the next object to read.
-pub(super) type Answer<T> = Result<T, Need>;
+pub(crate) type Answer<T> = Result<T, Halt>;
+
+/// The reason why a question has no answer.
+#[derive(Debug)]
+pub(crate) enum Halt {
+    /// The next object to read.
+    Read(Need),
+    Refusal(ArchiveError),
+}
+
+impl From<Need> for Halt {
+    fn from(need: Need) -> Self {
+        Self::Read(need)
+    }
+}
+
+impl From<ArchiveError> for Halt {
+    fn from(error: ArchiveError) -> Self {
+        Self::Refusal(error)
+    }
+}
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Need {
+pub(crate) enum Need {
     /// The state at a revision of this chunk.
     Revision(TimelineId, ChunkName, i64),
     /// The revision of this chunk at a time.
@@ -45,7 +63,7 @@ pub(super) enum Need {
 
 /// The reason why an object serves no restore.
 #[derive(Clone, Debug, thiserror::Error)]
-pub(super) enum Defect {
+pub(crate) enum Defect {
     #[error("{0} is missing")]
     Gone(String),
     /// A snapshot does not end as its link says. Only a download tells a corrupt snapshot from a new one.
@@ -59,7 +77,7 @@ pub(super) enum Defect {
 }
 
 impl Defect {
-    pub(super) fn is_unreadable(&self) -> bool {
+    pub(crate) fn is_unreadable(&self) -> bool {
         matches!(self, Self::Unreadable(_))
     }
 }
@@ -72,28 +90,28 @@ pub(crate) struct Segment {
 
 /// Names one state of one cluster.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum State {
+pub(crate) enum State {
     /// A revision as one connection saw it.
     Followed(Segment, i64),
     Base(BaseName),
 }
 
 impl State {
-    pub(super) fn revision(self) -> i64 {
+    pub(crate) fn revision(self) -> i64 {
         match self {
             Self::Followed(_, revision) => revision,
             Self::Base(base) => base.identity.revision,
         }
     }
 
-    pub(super) fn timeline(self) -> TimelineId {
+    pub(crate) fn timeline(self) -> TimelineId {
         match self {
             Self::Followed(segment, _) => segment.timeline.id,
             Self::Base(base) => base.timeline,
         }
     }
 
-    pub(super) fn cluster(self) -> u64 {
+    pub(crate) fn cluster(self) -> u64 {
         match self {
             Self::Followed(segment, _) => segment.timeline.cluster,
             Self::Base(base) => base.cluster,
@@ -101,7 +119,7 @@ impl State {
     }
 
     /// Returns the version of the users.
-    pub(super) fn users(self) -> u64 {
+    pub(crate) fn users(self) -> u64 {
         match self {
             Self::Followed(segment, _) => segment.timeline.users,
             Self::Base(base) => base.identity.users,
@@ -114,7 +132,7 @@ impl State {
     }
 
     /// Returns the value of `--timeline` that names this state's branch in a forked timeline.
-    pub(super) fn branch(self) -> TimelineId {
+    pub(crate) fn branch(self) -> TimelineId {
         self.timeline().branch(match self {
             Self::Followed(segment, _) => segment.writer,
             Self::Base(base) => base.time_ms as u32,
@@ -123,16 +141,16 @@ impl State {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Run {
-    pub(super) segment: Segment,
-    pub(super) after: i64,
-    pub(super) last: i64,
+pub(crate) struct Run {
+    pub(crate) segment: Segment,
+    pub(crate) after: i64,
+    pub(crate) last: i64,
     /// Ascending.
-    pub(super) chunks: Vec<ChunkName>,
+    pub(crate) chunks: Vec<ChunkName>,
 }
 
 impl Run {
-    pub(super) fn timeline(&self) -> TimelineId {
+    pub(crate) fn timeline(&self) -> TimelineId {
         self.segment.timeline.id
     }
 
@@ -151,56 +169,69 @@ impl Run {
 
 /// A revision as one connection saw it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Sighting {
-    pub(super) signature: Signature,
-    pub(super) time_ms: Option<i64>,
+pub(crate) struct Sighting {
+    pub(crate) signature: Signature,
+    pub(crate) time_ms: Option<i64>,
     /// The error of a chunk that needs another key. The signature is then unknown.
-    pub(super) locked: Option<Arc<ArchiveError>>,
+    pub(crate) locked: Option<Arc<ArchiveError>>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct BaseFacts {
+pub(crate) struct BaseFacts {
     /// An archiver's base has only a fingerprint until it is read.
-    pub(super) signature: Signature,
-    pub(super) is_read: bool,
-    pub(super) defect: Option<Defect>,
+    pub(crate) signature: Signature,
+    pub(crate) is_read: bool,
+    pub(crate) defect: Option<Defect>,
     /// The snapshot of a readable link.
-    pub(super) location: Option<String>,
+    pub(crate) location: Option<String>,
+    /// Whether release 0.2 wrote the link. It gave a snapshot no rank.
+    pub(crate) is_unranked: bool,
+}
+
+/// The keys that the history in a base has for a revision.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PastKeys {
+    pub(crate) digest: u64,
+    /// Whether the base has compacted the revision. The digest is then that of its oldest revision.
+    pub(crate) is_compacted: bool,
 }
 
 /// The contents of chunks, snapshots and notes. Objects never change, so these facts outlast a listing.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Learned {
-    pub(super) sightings: BTreeMap<(TimelineId, u32, i64), Sighting>,
+pub(crate) struct Learned {
+    pub(crate) sightings: BTreeMap<(TimelineId, u32, i64), Sighting>,
     /// The chunks that were read. An entry is the error of a chunk that needs another key.
-    pub(super) chunks: BTreeMap<(TimelineId, ChunkName), Option<Arc<ArchiveError>>>,
-    pub(super) revisions_by_time: BTreeMap<(TimelineId, ChunkName, i64), i64>,
-    /// The digests of keys. A compacted revision has none.
-    pub(super) histories: BTreeMap<(BaseName, i64), Option<u64>>,
-    /// The results of `Archive::descent`, by its arguments.
-    pub(super) descents: BTreeMap<(BaseName, i64, u64), Descent>,
+    pub(crate) chunks: BTreeMap<(TimelineId, ChunkName), Option<Arc<ArchiveError>>>,
+    pub(crate) revisions_by_time: BTreeMap<(TimelineId, ChunkName, i64), i64>,
+    pub(crate) histories: BTreeMap<(BaseName, i64), PastKeys>,
     /// An unreadable note covers nothing.
-    pub(super) covers: BTreeMap<OrderName, Cover>,
+    pub(crate) covers: BTreeMap<OrderName, Cover>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Graph {
-    pub(super) timelines: BTreeMap<TimelineId, TimelineName>,
+pub(crate) struct Graph {
+    /// Has ranges once a reader has stored the result of [`Graph::outline_with_offers`].
+    pub(crate) outline: Outline,
     /// Ascending by timeline, and then by the first revision.
-    pub(super) runs: Vec<Run>,
+    pub(crate) runs: Vec<Run>,
     /// The bases with a quorum, ascending by revision.
-    pub(super) bases: Vec<BaseName>,
+    pub(crate) bases: Vec<BaseName>,
     /// Has each listed base, with or without a quorum.
-    pub(super) facts: BTreeMap<BaseName, BaseFacts>,
-    pub(super) defects: BTreeMap<(TimelineId, ChunkName), Defect>,
+    pub(crate) facts: BTreeMap<BaseName, BaseFacts>,
+    pub(crate) defects: BTreeMap<(TimelineId, ChunkName), Defect>,
     /// The listed ends, readable or not.
-    pub(super) ends: Vec<End>,
-    pub(super) orders: BTreeSet<OrderName>,
-    pub(super) learned: Learned,
+    pub(crate) ends: Vec<End>,
+    pub(crate) orders: BTreeSet<OrderName>,
+    pub(crate) learned: Learned,
 }
 
 impl Graph {
-    pub(super) fn new(names: &Names, mut facts: BTreeMap<BaseName, BaseFacts>) -> Self {
+    /// Leaves out the objects that `notes` call corrupt.
+    pub(crate) fn new(
+        mut names: Names,
+        mut facts: BTreeMap<BaseName, BaseFacts>,
+        notes: &[Note],
+    ) -> Self {
         // A snapshot that fits another link was replaced on purpose.
         let matched = facts.values().filter(|facts| facts.defect.is_none());
         let matched: BTreeSet<String> = matched.filter_map(|it| it.location.clone()).collect();
@@ -216,7 +247,6 @@ impl Graph {
         let mut bases = listing.bases.clone();
         bases.sort_by_key(|base| base.identity.revision);
         let mut graph = Self {
-            timelines: listing.timelines.iter().map(|name| (name.id, *name)).collect(),
             bases,
             facts,
             ends: names.ends(),
@@ -226,7 +256,27 @@ impl Graph {
         for timeline in &listing.timelines {
             graph.add_runs(*timeline, names.chunks[&timeline.id].clone());
         }
+        let corrupt = notes.iter().filter_map(|note| graph.exclude(note, &mut names)).collect();
+        graph.outline = Outline { corrupt, ..Outline::of_names(names) };
         graph
+    }
+
+    /// Records the defect that a note names. Returns the path of its object, if that is listed.
+    fn exclude(&mut self, note: &Note, names: &mut Names) -> Option<String> {
+        let defect = |path: String| Defect::Corrupt(format!("{path} is corrupt"));
+        match note {
+            Note::Base(base) => {
+                self.facts.get_mut(base)?.defect.get_or_insert(defect(base.path()));
+                Some(base.path())
+            }
+            Note::Chunk(id, name) => {
+                let chunks = names.chunks.get_mut(id)?;
+                chunks.remove(chunks.binary_search(name).ok()?);
+                self.add_defect(*id, *name, defect(name.path(*id)));
+                Some(name.path(*id))
+            }
+            _ => None,
+        }
     }
 
     /// `chunks` ascend.
@@ -253,7 +303,7 @@ impl Graph {
     }
 
     /// Takes a chunk out of its run.
-    pub(super) fn add_defect(&mut self, id: TimelineId, name: ChunkName, defect: Defect) {
+    pub(crate) fn add_defect(&mut self, id: TimelineId, name: ChunkName, defect: Defect) {
         let has_chunk = |run: &Run| run.timeline() == id && run.chunks.binary_search(&name).is_ok();
         if let Some(position) = self.runs.iter().position(has_chunk) {
             let mut run = self.runs.remove(position);
@@ -263,7 +313,7 @@ impl Graph {
         }
     }
 
-    pub(super) fn add_sighting(&mut self, id: TimelineId, chunk: &Chunk, revision: i64) {
+    pub(crate) fn add_sighting(&mut self, id: TimelineId, chunk: &Chunk, revision: i64) {
         let known = self.learned.sightings.entry((id, chunk.name.writer, revision)).or_default();
         // A chunk of release 0.2 knows less about the revision before it than the previous chunk does.
         if known.signature == Signature::default() {
@@ -274,7 +324,7 @@ impl Graph {
     }
 
     /// Takes over the reads of an earlier listing, for the objects that still exist.
-    pub(super) fn inherit(&mut self, earlier: Self) {
+    pub(crate) fn inherit(&mut self, earlier: Self) {
         self.learned = earlier.learned;
         for (base, read) in earlier.facts.into_iter().filter(|(_, facts)| facts.is_read) {
             if let Some(facts) = self.facts.get_mut(&base)
@@ -285,6 +335,23 @@ impl Graph {
         }
         for ((id, name), defect) in earlier.defects {
             self.add_defect(id, name, defect);
+        }
+    }
+
+    /// Returns the name of a timeline, unless it lacks its object in `timelines/`.
+    pub(crate) fn name_of(&self, id: TimelineId) -> Option<TimelineName> {
+        let names = &self.outline.listing.timelines;
+        names.binary_search_by_key(&id, |name| name.id).ok().map(|position| names[position])
+    }
+
+    /// Returns the state of an end, unless its timeline lacks its object in `timelines/`.
+    pub(crate) fn state_of(&self, end: &End) -> Option<State> {
+        let timeline = self.name_of(end.timeline());
+        match *end {
+            End::Base(base) => (base.is_saved || timeline.is_some()).then_some(State::Base(base)),
+            End::Chunk(_, ChunkName { writer, last, .. }) => {
+                Some(State::Followed(Segment { timeline: timeline?, writer }, last))
+            }
         }
     }
 
@@ -300,7 +367,7 @@ impl Graph {
     }
 
     /// Returns the bases with a quorum from one revision to another.
-    pub(super) fn bases_in(&self, from: i64, to: i64) -> &[BaseName] {
+    pub(crate) fn bases_in(&self, from: i64, to: i64) -> &[BaseName] {
         let later = &self.bases[self.bases.partition_point(|it| it.identity.revision < from)..];
         &later[..later.partition_point(|it| it.identity.revision <= to)]
     }
@@ -311,25 +378,33 @@ impl Graph {
             || {
                 let chunk = run.chunks.iter().find(|chunk| revision <= chunk.last);
                 Need::Revision(run.timeline(), *chunk.expect("the run has the revision"), revision)
+                    .into()
             },
         )
     }
 
     /// Returns the defect of a base, as far as it is known.
-    pub(super) fn defect(&self, base: &BaseName) -> Option<&Defect> {
+    pub(crate) fn defect(&self, base: &BaseName) -> Option<&Defect> {
         self.facts[base].defect.as_ref()
     }
 
-    pub(super) fn is_gone(&self, base: &BaseName) -> bool {
+    pub(crate) fn is_gone(&self, base: &BaseName) -> bool {
         matches!(self.defect(base), Some(Defect::Gone(_)))
     }
 
     /// Returns the defect of a base after a reading.
     pub(super) fn health(&self, base: &BaseName) -> Answer<Option<&Defect>> {
         match self.defect(base) {
-            None | Some(Defect::Changed(_)) if !self.facts[base].is_read => Err(Need::Base(*base)),
+            None | Some(Defect::Changed(_)) if !self.facts[base].is_read => {
+                Err(Need::Base(*base).into())
+            }
             defect => Ok(defect),
         }
+    }
+
+    /// Returns the keys of a base at an earlier revision. The base has no known defect.
+    pub(super) fn past_keys(&self, base: BaseName, revision: i64) -> Answer<PastKeys> {
+        Ok(*self.learned.histories.get(&(base, revision)).ok_or(Need::History(base, revision))?)
     }
 
     /// Returns the signature of a state. It is unknown if no readable object gives it.

@@ -15,11 +15,12 @@ use flate2::bufread::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 use prost::Message;
 
-use super::{ChunkName, LiveKeys, Signature, Span, TimelineId};
+use super::names::{ChunkName, Span, TimelineId};
+use super::signature::{LiveKeys, Signature, extend_fingerprint};
 use crate::logic::mvcc::stored::{self, Numbers};
 use crate::logic::mvcc::{Revision, Row, RowKey};
 
-pub(super) const MAGIC: &[u8; 4] = b"QAR1";
+pub(crate) const MAGIC: &[u8; 4] = b"QAR1";
 const HEADER_BYTES: usize = 16;
 /// A chunk is complete at this size before compression.
 const FULL_BYTES: usize = 4 << 20;
@@ -27,18 +28,9 @@ const REVISION_BYTES_MAX: usize = 1 << 30;
 /// The limit for index and rows together, before compression.
 const CONTENT_BYTES_MAX: usize = REVISION_BYTES_MAX + 2 * FULL_BYTES;
 /// Compression enlarges random data a little.
-pub(super) const OBJECT_BYTES_MAX: u64 = CONTENT_BYTES_MAX as u64 / 8 * 9;
+pub(crate) const OBJECT_BYTES_MAX: u64 = CONTENT_BYTES_MAX as u64 / 8 * 9;
 /// More than the index needs for one change besides its key.
 const CHANGE_BYTES_MAX: usize = 64;
-
-/// The fingerprint of a revision without known rows: revision 1, or a bumped revision.
-pub(crate) const NO_ROWS: u32 = 0;
-
-/// Adds a row to a fingerprint that began as [`NO_ROWS`].
-pub(super) fn extend_fingerprint(fingerprint: u32, stored: &[u8]) -> u32 {
-    let with_length = crc32c::crc32c_append(fingerprint, &(stored.len() as u64).to_be_bytes());
-    crc32c::crc32c_append(with_length, stored).max(1)
-}
 
 #[derive(Message)]
 struct Index {
@@ -60,33 +52,33 @@ struct Index {
 
 /// One revision in the index.
 #[derive(Clone, Message)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     #[prost(int64, tag = "1")]
-    pub(super) time_ms: i64,
+    pub(crate) time_ms: i64,
     #[prost(fixed32, tag = "2")]
-    pub(super) fingerprint: u32,
+    pub(crate) fingerprint: u32,
     #[prost(message, repeated, tag = "3")]
-    pub(super) changes: Vec<Change>,
+    pub(crate) changes: Vec<Change>,
     /// The digest of the keys after this revision.
     #[prost(fixed64, tag = "4")]
-    pub(super) keys: u64,
+    pub(crate) keys: u64,
     /// Whether the users may have changed before this revision, while no archiver was looking.
     #[prost(bool, tag = "5")]
-    pub(super) has_unsure_users: bool,
+    pub(crate) has_unsure_users: bool,
 }
 
 #[derive(Clone, Message)]
-pub(super) struct Change {
+pub(crate) struct Change {
     #[prost(bytes = "bytes", tag = "1")]
-    pub(super) key: Bytes,
+    pub(crate) key: Bytes,
     /// The length of the row of a put. 0 marks a delete, which has no row in the chunk.
     #[prost(uint32, tag = "2")]
-    pub(super) row_bytes: u32,
+    pub(crate) row_bytes: u32,
     #[prost(int64, tag = "3")]
-    pub(super) lease: i64,
+    pub(crate) lease: i64,
     /// The granted TTL of the lease, or 0 if it had expired.
     #[prost(int64, tag = "4")]
-    pub(super) ttl_s: i64,
+    pub(crate) ttl_s: i64,
 }
 
 /// The changes of one revision, in their order.
@@ -181,7 +173,7 @@ impl Draft {
     }
 
     /// Adds the next chunk, which was read with its rows. Returns false for a chunk that does not continue the draft.
-    pub(super) fn append(&mut self, chunk: &Chunk) -> bool {
+    pub(crate) fn append(&mut self, chunk: &Chunk) -> bool {
         let is_next = chunk.name.after == self.last
             && chunk.signature(self.last).matches(self.signature) != Some(false);
         if is_next {
@@ -192,7 +184,7 @@ impl Draft {
     }
 
     /// Returns the size before compression.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.index.len() + self.rows.len()
     }
 
@@ -211,7 +203,7 @@ impl Draft {
         (name, std::mem::replace(self, Self::after(last, signature, seen_ms)))
     }
 
-    pub(super) fn encode(&self, timeline: TimelineId, name: &ChunkName) -> Bytes {
+    pub(crate) fn encode(&self, timeline: TimelineId, name: &ChunkName) -> Bytes {
         let Signature { fingerprint, keys, users } = self.previous;
         let head = Index {
             previous: fingerprint,
@@ -237,8 +229,8 @@ impl Draft {
 }
 
 /// A chunk that was read.
-pub(super) struct Chunk {
-    pub(super) name: ChunkName,
+pub(crate) struct Chunk {
+    pub(crate) name: ChunkName,
     index: Index,
     /// Empty unless the reader asked for the rows.
     rows: Bytes,
@@ -246,7 +238,7 @@ pub(super) struct Chunk {
 
 impl Chunk {
     /// Returns the chunk, or the reason why the bytes are corrupt.
-    pub(super) fn decode(
+    pub(crate) fn decode(
         timeline: TimelineId,
         name: ChunkName,
         bytes: &[u8],
@@ -278,7 +270,7 @@ impl Chunk {
     }
 
     /// Returns the signature of a revision of the chunk, or of the revision before it. Others have an unknown one.
-    pub(super) fn signature(&self, revision: i64) -> Signature {
+    pub(crate) fn signature(&self, revision: i64) -> Signature {
         let Index { previous, previous_keys, users, .. } = self.index;
         match self.entry(revision) {
             Some(entry) => Signature { fingerprint: entry.fingerprint, keys: entry.keys, users },
@@ -290,7 +282,7 @@ impl Chunk {
     }
 
     /// Returns the time of a revision of the chunk, or of the revision before it, if the chunk has that time.
-    pub(super) fn time_ms(&self, revision: i64) -> Option<i64> {
+    pub(crate) fn time_ms(&self, revision: i64) -> Option<i64> {
         match self.entry(revision) {
             Some(entry) => Some(entry.time_ms),
             None if revision != self.name.after => None,
@@ -307,7 +299,7 @@ impl Chunk {
     ///
     /// # Panics
     /// If this chunk does not cover the name, or was read without its rows.
-    pub(super) fn part(&self, name: ChunkName) -> Self {
+    pub(crate) fn part(&self, name: ChunkName) -> Self {
         let position = |revision: i64| (revision - self.name.after) as usize;
         let offset = |revision: i64| -> usize {
             let entries = self.index.revisions[..position(revision)].iter();
@@ -322,11 +314,11 @@ impl Chunk {
     }
 
     /// Returns the size before compression, if the chunk was read with its rows.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.index.encoded_len() + self.rows.len()
     }
 
-    pub(super) fn revisions(&self) -> impl Iterator<Item = (i64, &Entry)> {
+    pub(crate) fn revisions(&self) -> impl Iterator<Item = (i64, &Entry)> {
         (self.name.after + 1..).zip(&self.index.revisions)
     }
 
@@ -334,7 +326,7 @@ impl Chunk {
     ///
     /// # Panics
     /// If the chunk was read without its rows.
-    pub(super) fn rows(&self, mut is_wanted: impl FnMut(Revision) -> bool) -> Vec<Row> {
+    pub(crate) fn rows(&self, mut is_wanted: impl FnMut(Revision) -> bool) -> Vec<Row> {
         let (mut rows, mut end) = (Vec::new(), 0);
         for (main, entry) in self.revisions() {
             for (sub, change) in (0..).zip(&entry.changes) {
@@ -373,6 +365,7 @@ fn decompress(bytes: &[u8], length: usize) -> Result<Bytes, &'static str> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::signature::NO_ROWS;
     use super::*;
 
     fn encoded() -> (TimelineId, ChunkName, Bytes) {

@@ -8,7 +8,6 @@ use std::hash::{BuildHasher as _, RandomState};
 
 use sha2::{Digest as _, Sha256};
 
-use super::NO_ROWS;
 use crate::logic::auth::{self, AuthStore};
 use crate::logic::mvcc::stored;
 use crate::storage::backup::{Image, ImageError, Records};
@@ -18,6 +17,15 @@ use crate::tools::backup::restore::revision_of;
 pub(crate) const UNKNOWN: u64 = 0;
 /// The digest of a store without keys.
 const NO_KEYS: u64 = 1;
+
+/// The fingerprint of a revision without known rows: revision 1, or a bumped revision.
+pub(crate) const NO_ROWS: u32 = 0;
+
+/// Adds a row to a fingerprint that began as [`NO_ROWS`].
+pub(crate) fn extend_fingerprint(fingerprint: u32, stored: &[u8]) -> u32 {
+    let with_length = crc32c::crc32c_append(fingerprint, &(stored.len() as u64).to_be_bytes());
+    crc32c::crc32c_append(with_length, stored).max(1)
+}
 
 /// Identifies the state at a revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,12 +52,12 @@ impl Signature {
 }
 
 /// Returns the first 8 bytes of the SHA-256 of a row.
-pub(super) fn row_digest(row: &[u8]) -> u64 {
+fn row_digest(row: &[u8]) -> u64 {
     first_bytes(Sha256::new_with_prefix(row))
 }
 
 /// Returns a digest of all users, password hashes and roles.
-pub(super) fn users_digest(users: &AuthStore) -> u64 {
+pub(crate) fn users_digest(users: &AuthStore) -> u64 {
     let mut digest = Sha256::new();
     for (key, value) in auth::BUCKETS.iter().flat_map(|bucket| users.bucket(bucket)) {
         for field in [key, value] {
@@ -96,7 +104,7 @@ impl LiveKeys {
     }
 
     /// Returns the keys of a snapshot at a revision that it has not compacted.
-    pub(super) fn of_image(image: &Image, revision: i64) -> Result<Self, ImageError> {
+    pub(crate) fn of_image(image: &Image, revision: i64) -> Result<Self, ImageError> {
         let mut keys = Self::new();
         let mut records: Records<'_> = image.records("key");
         while let Some((key, row)) = records.next_record()? {

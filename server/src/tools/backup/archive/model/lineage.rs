@@ -14,11 +14,12 @@
 
 use std::collections::BTreeSet;
 
-use super::catalog::Listing;
-use super::reader::Knowledge;
-use super::signature::UNKNOWN;
+use super::graph::{Answer, Defect, Graph, Segment, State};
 use super::timeline::Timeline;
-use super::{Archive, ArchiveError, BaseName, Catalog, LiveKeys, TimelineId};
+use crate::tools::backup::archive::error::ArchiveError;
+use crate::tools::backup::archive::format::{
+    BaseName, ChunkName, Listing, LiveKeys, Signature, TimelineId, UNKNOWN,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Lineage {
@@ -79,16 +80,13 @@ impl Lineages<'_> {
     }
 }
 
-impl Archive {
-    pub(super) async fn lineages<'a>(
-        &self,
-        catalog: &'a Catalog,
-    ) -> Result<Lineages<'a>, ArchiveError> {
-        let mut lineages = Lineages { listing: &catalog.listing, live: BTreeSet::new() };
+impl Graph {
+    pub(super) fn lineages(&self) -> Answer<Lineages<'_>> {
+        let mut lineages = Lineages { listing: &self.outline.listing, live: BTreeSet::new() };
         let mut names: Vec<(u64, TimelineId)> = lineages.names().collect();
         names.sort_by_key(|(_, id)| *id);
         let mut based: Vec<&Timeline> =
-            catalog.timelines.iter().filter(|timeline| !timeline.bases.is_empty()).collect();
+            self.outline.timelines.iter().filter(|timeline| !timeline.bases.is_empty()).collect();
         based.sort_by_key(|timeline| timeline.name.id);
 
         // Go down the ranks, so that a lineage is judged after its successors.
@@ -102,7 +100,7 @@ impl Archive {
             own.retain(|timeline| lineages.of_timeline(timeline) == lineage);
             let mut live = based.clone();
             live.retain(|timeline| lineages.live.contains(&lineages.of_timeline(timeline)));
-            if judged.len() == 1 || self.is_continued(&catalog.known, &own, &live).await? {
+            if judged.len() == 1 || self.is_continued(&own, &live)? {
                 lineages.live.insert(lineage);
             }
         }
@@ -110,12 +108,7 @@ impl Archive {
     }
 
     /// Whether the `live` timelines had each state that may be the last of a lineage. Both lists ascend by rank.
-    async fn is_continued(
-        &self,
-        known: &Knowledge,
-        lineage: &[&Timeline],
-        live: &[&Timeline],
-    ) -> Result<bool, ArchiveError> {
+    fn is_continued(&self, lineage: &[&Timeline], live: &[&Timeline]) -> Answer<bool> {
         let candidates = [
             lineage.last(),
             lineage.iter().rfind(|timeline| !timeline.is_saved()),
@@ -126,7 +119,7 @@ impl Archive {
         for ended in lineage.iter().filter(is_candidate) {
             let next = live.iter().find(|it| it.name.id.rank() >= ended.name.id.rank());
             let Some(next) = next else { return Ok(false) };
-            if !self.continues(known, next, ended).await? {
+            if !self.continues(next, ended)? {
                 return Ok(false);
             }
         }
@@ -134,54 +127,108 @@ impl Archive {
     }
 
     /// Whether `next` provably had the last keys of `ended`.
-    async fn continues(
-        &self,
-        known: &Knowledge,
-        next: &Timeline,
-        ended: &Timeline,
-    ) -> Result<bool, ArchiveError> {
-        let keys = self.last_signature(ended).await?.keys;
+    fn continues(&self, next: &Timeline, ended: &Timeline) -> Answer<bool> {
+        let keys = self.last_signature(ended)?.keys;
         // A new cluster has no keys either, so an emptied cluster proves nothing.
         let is_emptied = keys == LiveKeys::new().digest() && ended.end() > 1;
         if keys == UNKNOWN || is_emptied || next.end() < ended.end() {
             return Ok(false);
         }
-        if let Some(passes) = self.passes_end_of(next, ended).await? {
+        if let Some(passes) = self.passes_end_of(next, ended)? {
             return Ok(passes);
         }
         let later = next.bases.iter().filter(|base| base.identity.revision >= ended.end());
         let Some(base) = later.min_by_key(|base| base.identity.revision) else { return Ok(false) };
-        Ok(self.descent(known, base, ended.end(), keys).await? == Descent::Proven)
+        Ok(self.descent(base, ended.end(), keys)? == Descent::Proven)
     }
 
-    /// Reads a base whose revision is at least `revision`, and compares its keys there with the digest `keys`.
-    pub(super) async fn descent(
-        &self,
-        known: &Knowledge,
-        base: &BaseName,
-        revision: i64,
-        keys: u64,
-    ) -> Result<Descent, ArchiveError> {
-        let question = (*base, revision, keys);
-        if known.graph.borrow().defect(base).is_some() {
+    /// Compares the keys that a base has at an earlier revision with the digest `keys`.
+    pub(super) fn descent(&self, base: &BaseName, revision: i64, keys: u64) -> Answer<Descent> {
+        if self.defect(base).is_some() {
             return Ok(Descent::Unreadable);
         }
-        if let Some(descent) = known.graph.borrow().learned.descents.get(&question) {
-            return Ok(*descent);
-        }
-        let Ok(snapshot) = self.open(known, base, &mut |_, _| {}).await? else {
-            return Ok(Descent::Unreadable);
-        };
         // A bump compacts the history up to the new revision, but changes no key.
-        let found = snapshot.keys(revision.max(snapshot.compacted)).await?.digest();
-        let descent = if found == keys {
+        let past = self.past_keys(*base, revision)?;
+        Ok(if past.digest == keys {
             Descent::Proven
-        } else if keys == UNKNOWN || snapshot.compacted > revision {
+        } else if keys == UNKNOWN || past.is_compacted {
             Descent::Unknown
         } else {
             Descent::Disproven
-        };
-        known.graph.borrow_mut().learned.descents.insert(question, descent);
-        Ok(descent)
+        })
     }
+
+    /// Whether a snapshot without a quorum has a state that `others` lack. They begin with the newest.
+    pub(super) fn goes_beyond(&self, stale: &Timeline, others: &[&Timeline]) -> Answer<bool> {
+        let newest_own = others.iter().position(|it| it.name.cluster == stale.name.cluster);
+        for (position, other) in others.iter().enumerate() {
+            let restorable = other.ranges().iter().map(|range| range.to_revision).max();
+            if Some(stale.end()) > restorable || stale.name.users > other.name.users {
+                continue;
+            }
+            // An older timeline may have another history with the same numbers, and a restored cluster may have
+            // skipped these numbers. So both need a proof.
+            if self.passes_end_of(other, stale)?.unwrap_or(Some(position) == newest_own) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns whether `longer` has the last keys of `shorter`, or `None` if no object shows that.
+    pub(super) fn passes_end_of(
+        &self,
+        longer: &Timeline,
+        shorter: &Timeline,
+    ) -> Answer<Option<bool>> {
+        let end = shorter.end();
+        let mut expected = self.last_signature(shorter)?;
+        for chunk in longer.chunks.iter().filter(|chunk| (chunk.after..=chunk.last).contains(&end))
+        {
+            let found = self.unlocked_signature(state_in(longer, chunk, end))?;
+            if longer.name.users != shorter.name.users {
+                expected.users = found.users;
+            }
+            if let Some(passes) = found.matches(expected) {
+                return Ok(Some(passes));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the signature of a timeline's last revision. Its digests are unknown if no object gives them.
+    fn last_signature(&self, timeline: &Timeline) -> Answer<Signature> {
+        let end = timeline.end();
+        let chunk = timeline.chunks.iter().rfind(|chunk| chunk.last == end);
+        let base = timeline.bases.iter().find(|base| base.identity.revision == end);
+        let state =
+            chunk.map(|chunk| state_in(timeline, chunk, end)).or(base.copied().map(State::Base));
+        state.map_or(Ok(Signature::default()), |state| self.unlocked_signature(state))
+    }
+
+    /// Refuses if a missing key or right hides the signature. The result must not depend on the credentials.
+    fn unlocked_signature(&self, state: State) -> Answer<Signature> {
+        let signature = self.signature(state)?;
+        let hides = |defect: &&Defect| signature == Signature::default() && defect.is_unreadable();
+        let defect = match state {
+            State::Base(base) => self.defect(&base),
+            State::Followed(segment, revision) => {
+                self.defects.iter().find_map(|((id, chunk), defect)| {
+                    let is_own = (*id, chunk.writer) == (segment.timeline.id, segment.writer);
+                    (is_own && (chunk.after..=chunk.last).contains(&revision)).then_some(defect)
+                })
+            }
+        };
+        match (self.lock(state)?, defect.filter(hides)) {
+            (Some(error), _) => Err(ArchiveError::Known(error).into()),
+            (None, Some(Defect::Unreadable(error))) if !error.is_offline() => {
+                Err(ArchiveError::Known(error.clone()).into())
+            }
+            _ => Ok(signature),
+        }
+    }
+}
+
+fn state_in(timeline: &Timeline, chunk: &ChunkName, revision: i64) -> State {
+    State::Followed(Segment { timeline: timeline.name, writer: chunk.writer }, revision)
 }

@@ -1,44 +1,35 @@
-//! Explains why a restore is refused, and names the points that work.
+//! Explains why a restore is refused, and names the points that work. Pure.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use super::graph::{Defect, Graph, State};
-use super::order::End;
-use super::timeline::Timeline;
-use super::{Archive, ArchiveError, Catalog, Range, TimelineId, time_text};
+use super::graph::{Answer, Defect, Graph, State};
+use super::timeline::{Range, Timeline};
+use crate::tools::backup::archive::error::ArchiveError;
+use crate::tools::backup::archive::format::{End, TimelineId, time_text};
 
-impl Archive {
+impl Graph {
     /// Returns the refusal for a state without a path.
-    pub(super) async fn unreachable(
-        &self,
-        catalog: &Catalog,
-        state: State,
-    ) -> Result<ArchiveError, ArchiveError> {
-        match self.ask(&catalog.known, |graph| graph.lock(state)).await? {
+    pub(crate) fn unreachable(&self, state: State) -> Answer<ArchiveError> {
+        match self.lock(state)? {
             Some(error) => Ok(ArchiveError::Known(error)),
-            None => self.lacking(catalog, state.timeline(), state.revision()).await,
+            None => self.lacking(state.timeline(), state.revision()),
         }
     }
 
     /// Returns the refusal for a revision to which no path in a timeline leads.
-    pub(super) async fn lacking(
-        &self,
-        catalog: &Catalog,
-        id: TimelineId,
-        revision: i64,
-    ) -> Result<ArchiveError, ArchiveError> {
+    pub(crate) fn lacking(&self, id: TimelineId, revision: i64) -> Answer<ArchiveError> {
         // The restore may have found defects since the listing.
         let mut ranges = Vec::new();
-        for timeline in &catalog.timelines {
-            ranges.extend(self.ask(&catalog.known, |graph| graph.offer(timeline)).await?.ranges());
+        for timeline in &self.outline.timelines {
+            ranges.extend(self.offer(timeline)?.ranges());
         }
         let (own, others): (Vec<Range>, Vec<Range>) =
             ranges.iter().partition(|it| it.timeline.id == id);
         let reached = own.iter().map(|range| range.to_revision).filter(|end| *end < revision).max();
-        let timeline = catalog.named(id).expect("the caller has found the timeline");
-        let reason = catalog.known.graph.borrow().obstacle(timeline, reached, revision)?;
-        catalog.check_key()?;
+        let timeline = self.outline.named(id).expect("the caller has found the timeline");
+        let reason = self.obstacle(timeline, reached, revision)?;
+        self.outline.check_key()?;
         let [before, after] = nearest(&own, revision);
         let [other_before, other_after] = nearest(&others, revision);
         let mut level =
@@ -48,60 +39,39 @@ impl Archive {
     }
 
     /// Returns the refusal that names the flags and the time of each candidate.
-    pub(super) async fn doubt(
-        &self,
-        catalog: &Catalog,
-        reason: &str,
-        ends: &[End],
-    ) -> Result<ArchiveError, ArchiveError> {
+    pub(super) fn doubt(&self, reason: &str, ends: &[End]) -> Answer<ArchiveError> {
         let mut points = Vec::new();
         for end in ends {
-            let state = catalog.known.graph.borrow().state_of(end);
-            let Some(state) = state else {
+            let Some(state) = self.state_of(end) else {
                 points.push(format!(
                     "the timeline {}, which lacks its object in timelines/",
                     end.timeline()
                 ));
                 continue;
             };
-            if let Some(error) = self.ask(&catalog.known, |graph| graph.lock(state)).await? {
+            if let Some(error) = self.lock(state)? {
                 return Ok(ArchiveError::Known(error));
             }
-            points.push(format!(
-                "{} (as of {})",
-                self.flags(catalog, state).await?,
-                time_text(end.latest_ms())
-            ));
+            points.push(format!("{} (as of {})", self.flags(state)?, time_text(end.latest_ms())));
         }
         Ok(choice(reason, &points))
     }
 
     /// Returns the refusal that names the flags of each state.
-    pub(super) async fn choice_among(
-        &self,
-        catalog: &Catalog,
-        reason: &str,
-        states: &[State],
-    ) -> Result<ArchiveError, ArchiveError> {
+    pub(super) fn choice_among(&self, reason: &str, states: &[State]) -> Answer<ArchiveError> {
         let mut points = Vec::new();
         for state in states {
-            points.push(self.flags(catalog, *state).await?);
+            points.push(self.flags(*state)?);
         }
         points.dedup();
         Ok(choice(reason, &points))
     }
 
-    pub(super) async fn flags(
-        &self,
-        catalog: &Catalog,
-        state: State,
-    ) -> Result<String, ArchiveError> {
-        let id = self.ask(&catalog.known, |graph| graph.public_id(state)).await?;
+    fn flags(&self, state: State) -> Answer<String> {
+        let id = self.public_id(state)?;
         Ok(revision_flags(state.revision(), id))
     }
-}
 
-impl Graph {
     /// Names the defect between the revisions `reached` and `revision`. A missing key or right keeps its type.
     fn obstacle(
         &self,
@@ -172,4 +142,8 @@ pub(super) fn refusal(reason: &str, nearest: [Option<String>; 2]) -> ArchiveErro
         "{reason}; the nearest restorable {verb} {}",
         nearest.join(" and ")
     ))
+}
+
+pub(crate) fn no_timeline(id: TimelineId) -> ArchiveError {
+    ArchiveError::Refused(format!("it has no timeline {id}; `quorate snapshot status` lists them"))
 }

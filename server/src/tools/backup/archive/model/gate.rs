@@ -8,6 +8,9 @@
 //!                             ^ floor       ^
 //! ```
 //!
+//! The state of the deleted snapshot is a root too, unless a related backup takes its place. Neither a backup of another
+//! lineage nor a snapshot without a quorum does that. If no timeline can keep such a root, the whole deletion fails.
+//!
 //! # Why this is safe
 //!
 //! A path that uses a victim either crosses the floor, or begins with a deleted base above the floor. So it suffices to
@@ -15,45 +18,49 @@
 //!
 //! Two deletions could each rely on the other's victims. So each announces its victims, lists again, and plans without
 //! all announced objects. The last to announce sees all. That needs consistent listings, but no lock.
+//! Only a snapshot with a higher ID takes the place of another, so two deletions cannot rely on each other there either.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::graph::{Answer, Defect, Graph, State};
-use super::notes::Victim;
+use super::graph::{Answer, Defect, Graph, Halt, State};
+use super::lineage::{Descent, Lineages};
+use super::order::{Head, Scope};
 use super::planner::ANY_BASE;
-use super::{ArchiveError, BaseName, TimelineId, TimelineName};
+use super::timeline::Timeline;
+use crate::tools::backup::archive::error::ArchiveError;
+use crate::tools::backup::archive::format::{BaseName, End, TimelineId, TimelineName, Victim};
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Victims {
+pub(crate) struct Victims {
     /// An archiver's bases, and the links of a snapshot that goes.
-    pub(super) bases: BTreeSet<BaseName>,
+    pub(crate) bases: BTreeSet<BaseName>,
     /// For each timeline, the chunks that end below this revision.
-    pub(super) below: BTreeMap<TimelineId, i64>,
+    pub(crate) below: BTreeMap<TimelineId, i64>,
 }
 
 impl Victims {
-    pub(super) fn add(&mut self, victim: Victim) {
+    pub(crate) fn add(&mut self, victim: Victim) {
         match victim {
             Victim::Base(base) => self.bases.extend([base]),
             Victim::Chunks(id, below) => self.below.extend([(id, below.max(self.cut(id)))]),
         }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = Victim> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Victim> {
         let chunks = self.below.iter().map(|(id, below)| Victim::Chunks(*id, *below));
         self.bases.iter().copied().map(Victim::Base).chain(chunks)
     }
 
     /// Keeps only the victims that `others` has, too.
-    pub(super) fn restrict_to(&mut self, others: &Self) {
+    pub(crate) fn restrict_to(&mut self, others: &Self) {
         self.bases.retain(|base| others.bases.contains(base));
         self.below.iter_mut().for_each(|(id, below)| *below = others.cut(*id).min(*below));
     }
 
     /// Returns the revision below which the chunks of a timeline go.
-    pub(super) fn cut(&self, id: TimelineId) -> i64 {
+    pub(crate) fn cut(&self, id: TimelineId) -> i64 {
         self.below.get(&id).copied().unwrap_or(0)
     }
 
@@ -74,18 +81,18 @@ impl Victims {
 
 /// Objects without which each root is still restorable, once the copies are stored. A deletion takes no other type.
 #[derive(Debug, Default)]
-pub(super) struct Garbage {
+pub(crate) struct Garbage {
     victims: Victims,
     /// The links of the deleted snapshot, each with a timeline that needs a copy of it.
     copies: BTreeSet<(BaseName, TimelineId)>,
 }
 
 impl Garbage {
-    pub(super) fn victims(&self) -> &Victims {
+    pub(crate) fn victims(&self) -> &Victims {
         &self.victims
     }
 
-    pub(super) fn copies(&self) -> &BTreeSet<(BaseName, TimelineId)> {
+    pub(crate) fn copies(&self) -> &BTreeSet<(BaseName, TimelineId)> {
         &self.copies
     }
 
@@ -101,24 +108,77 @@ impl Garbage {
     }
 }
 
-/// The error of an object that a root may need, and that can neither be read nor kept.
-pub(super) type Obstacle = Arc<ArchiveError>;
+/// The reason why a snapshot must stay.
+#[derive(Clone, Copy)]
+pub(crate) enum Loss {
+    LastIntact,
+    LastOfHistory,
+    BeyondQuorum,
+}
+
+impl Loss {
+    pub(crate) fn refusal(self, defects: &[String]) -> ArchiveError {
+        const REMEDY: &str = "to give up its data, delete it without --archive";
+        let reason = match self {
+            Self::LastIntact => format!(
+                "all other bases are corrupt ({}); save a new snapshot with --archive first",
+                if defects.is_empty() {
+                    "or cannot be read".to_owned()
+                } else {
+                    defects.join("; ")
+                }
+            ),
+            Self::LastOfHistory => format!(
+                "the snapshot is the last current backup of its history, which the later backups do not continue; {REMEDY}"
+            ),
+            Self::BeyondQuorum => format!(
+                "the snapshot was saved without a quorum, and goes beyond its cluster's other backups; {REMEDY}"
+            ),
+        };
+        ArchiveError::Refused(format!("nothing was deleted, because {reason}"))
+    }
+}
 
 /// The deletion that retention proposes.
-pub(super) struct Proposal<'a> {
-    pub(super) victims: Victims,
-    pub(super) floors: BTreeMap<TimelineId, i64>,
+pub(crate) struct Proposal<'a> {
+    pub(crate) victims: Victims,
+    pub(crate) floors: BTreeMap<TimelineId, i64>,
     /// The victims of other deletions, running or killed.
-    pub(super) announced: &'a Victims,
+    pub(crate) announced: &'a Victims,
+    /// The newest link of the snapshot that goes.
+    pub(crate) deleted: BaseName,
+    /// Whether that snapshot is the last one of the live cluster. A user may delete it on purpose.
+    pub(crate) is_last: bool,
+    pub(super) lineages: &'a Lineages<'a>,
 }
 
 impl Graph {
-    /// Returns the part of a proposal that harms no root.
-    pub(super) fn approve(&self, proposal: &Proposal<'_>) -> Answer<Result<Garbage, Obstacle>> {
+    /// Returns the part of a proposal that harms no root, or the reason why its snapshot must stay.
+    ///
+    /// Refuses if a root may need an object that can neither be read nor kept.
+    pub(crate) fn approve(&self, proposal: &Proposal<'_>) -> Answer<Result<Garbage, Loss>> {
+        let garbage = self.secure_timelines(proposal)?;
+        let deleted = &proposal.deleted;
+        let loss = match deleted.may_be_stale {
+            true if self.is_only_copy(proposal)? => Loss::BeyondQuorum,
+            false if self.leaves_only_defects(&garbage) => Loss::LastIntact,
+            false if self.lacks_successor(proposal, &garbage)? => Loss::LastOfHistory,
+            _ => return Ok(Ok(garbage)),
+        };
+        match self.health(deleted)? {
+            Some(Defect::Unreadable(error)) if !error.is_offline() => Err(obstacle(error)),
+            None | Some(Defect::Unreadable(_)) => Ok(Err(loss)),
+            // A corrupt snapshot is not worth keeping.
+            Some(_) => Ok(Ok(garbage)),
+        }
+    }
+
+    /// Keeps the victims that the roots in the timelines need.
+    fn secure_timelines(&self, proposal: &Proposal<'_>) -> Answer<Garbage> {
         let mut garbage = Garbage { victims: proposal.victims.clone(), copies: BTreeSet::new() };
         for (&id, &floor) in &proposal.floors {
             garbage.victims.keep_chunks(id, floor);
-            let Some(timeline) = self.timelines.get(&id) else { continue };
+            let Some(timeline) = &self.name_of(id) else { continue };
             for revision in exposed_revisions(timeline, floor, &proposal.victims) {
                 // An unreadable chunk hides its states from the planner.
                 let mut is_proven =
@@ -126,11 +186,8 @@ impl Graph {
                 for root in self.roots_at(id, revision, &proposal.victims)? {
                     is_proven &= self.secure(root, proposal.announced, &mut garbage)?;
                 }
-                if !is_proven
-                    && let Err(obstacle) =
-                        self.secure_unread(timeline, revision, proposal.announced, &mut garbage)?
-                {
-                    return Ok(Err(obstacle));
+                if !is_proven {
+                    self.secure_unread(timeline, revision, proposal.announced, &mut garbage)?;
                 }
             }
         }
@@ -140,7 +197,7 @@ impl Graph {
                 garbage.victims.keep_chunks(base.timeline, base.identity.revision);
             }
         }
-        Ok(Ok(garbage))
+        Ok(garbage)
     }
 
     fn roots_at(&self, id: TimelineId, revision: i64, victims: &Victims) -> Answer<Vec<State>> {
@@ -189,7 +246,7 @@ impl Graph {
         revision: i64,
         announced: &Victims,
         garbage: &mut Garbage,
-    ) -> Answer<Result<(), Obstacle>> {
+    ) -> Answer<()> {
         // Find the bases from which listed chunks lead to the revision, the nearest first.
         let id = timeline.id;
         let readable = self.runs_of(id).iter().map(|run| run.after..=run.last);
@@ -211,12 +268,12 @@ impl Graph {
             let on_path = self
                 .unreadable_chunks(id)
                 .filter(|(it, _)| from <= *it.end() && *it.start() <= revision);
-            let errors: Vec<&Obstacle> = on_path.map(|it| it.1).chain(unreadable).collect();
+            let errors: Vec<_> = on_path.map(|it| it.1).chain(unreadable).collect();
             if errors.is_empty() || self.contradicts(base, id)? {
                 continue;
             }
             if let Some(error) = errors.into_iter().find(|error| !error.is_offline()) {
-                return Ok(Err(Arc::clone(error)));
+                return Err(obstacle(error));
             }
             self.read_between(id, from, revision)?;
 
@@ -225,7 +282,7 @@ impl Graph {
             let exists = !base.is_saved || self.facts[base].location.is_some();
             if exists && !garbage.victims.bases.contains(base) && announced.spare(id, base) {
                 garbage.keep_path(id, *base);
-                return Ok(Ok(()));
+                return Ok(());
             }
             let is_snapshot = base.is_saved && garbage.victims.bases.contains(base);
             needed = if is_snapshot {
@@ -234,10 +291,10 @@ impl Graph {
                 needed.or(Some((*base, None)))
             };
         }
-        let Some((base, uncopyable)) = needed else { return Ok(Ok(())) };
+        let Some((base, uncopyable)) = needed else { return Ok(()) };
         garbage.keep_path(id, base);
         garbage.victims.keep_timeline(id);
-        Ok(uncopyable.map_or(Ok(()), |error| Err(Arc::clone(error))))
+        uncopyable.map_or(Ok(()), |error| Err(obstacle(error)))
     }
 
     /// Whether the chunks of a timeline show that a base has another history.
@@ -262,7 +319,7 @@ impl Graph {
     fn unreadable_chunks(
         &self,
         id: TimelineId,
-    ) -> impl Iterator<Item = (std::ops::RangeInclusive<i64>, &Obstacle)> {
+    ) -> impl Iterator<Item = (std::ops::RangeInclusive<i64>, &Arc<ArchiveError>)> {
         let refused = self.defects.iter().filter_map(|(chunk, defect)| match defect {
             Defect::Unreadable(error) => Some((chunk, error)),
             _ => None,
@@ -272,6 +329,74 @@ impl Graph {
         let own = refused.chain(locked).filter(move |((of, _), _)| *of == id);
         own.map(|((_, chunk), error)| (chunk.after..=chunk.last, error))
     }
+
+    /// Whether bases stay, but none that can be read.
+    fn leaves_only_defects(&self, garbage: &Garbage) -> bool {
+        let stays = |base: &&BaseName| !garbage.victims.bases.contains(base) && !self.is_gone(base);
+        let mut staying = self.bases.iter().filter(stays).peekable();
+        let has_bases = staying.peek().is_some();
+        has_bases && garbage.copies.is_empty() && staying.all(|base| self.defect(base).is_some())
+    }
+
+    /// Whether no other backup has the state of a snapshot that was saved without a quorum.
+    fn is_only_copy(&self, proposal: &Proposal<'_>) -> Answer<bool> {
+        let Proposal { deleted: stale, victims, lineages, .. } = proposal;
+        let newest = match self.head(Scope::Archive)? {
+            Head::Found(state) => Some(state.timeline()),
+            Head::Nothing | Head::Lost(_) | Head::Doubt(..) => None,
+        };
+        let mut related = self.outline.ranked(newest, None);
+        related.retain(|other| {
+            !other.may_be_stale() && lineages.are_related(stale, other.name.cluster, other.name.id)
+        });
+        if !self.goes_beyond(&Timeline::of_saved(*stale), &related)? {
+            return Ok(false);
+        }
+        // Each save during one loss of the quorum has the same state, so only the last stays.
+        let is_later =
+            |link: &&BaseName| link.timeline > stale.timeline && !victims.bases.contains(link);
+        for later in self.outline.listing.stale.iter().filter(is_later) {
+            let is_equal = self.are_equal(State::Base(*later), State::Base(*stale))? == Some(true);
+            if is_equal && self.health(later)?.is_none() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether a snapshot lies in no timeline, and has later backups of which none may take its place.
+    fn lacks_successor(&self, proposal: &Proposal<'_>, garbage: &Garbage) -> Answer<bool> {
+        let Proposal { deleted, announced, lineages, .. } = proposal;
+        if proposal.is_last || !self.homes(deleted)?.is_empty() {
+            return Ok(false);
+        }
+        let is_successor = |base: &&BaseName| {
+            let is_later = match base.is_saved {
+                true => base.timeline > deleted.timeline,
+                false => !announced.bases.contains(base) && self.name_of(base.timeline).is_some(),
+            };
+            let is_related = lineages.are_related(deleted, base.cluster, base.timeline);
+            is_later && is_related && !garbage.victims.bases.contains(base)
+        };
+
+        // A base that has compacted the revision counts only if the snapshot is known to be older.
+        let heads = self.intact_heads(self.restorable_ends(ANY_BASE)?, ANY_BASE)?;
+        let mut needs_proof = heads.contains(&End::Base(*deleted));
+        let revision = deleted.identity.revision;
+        for base in self.bases_in(revision, i64::MAX).iter().filter(is_successor) {
+            match self.descent(base, revision, self.facts[deleted].signature.keys)? {
+                Descent::Proven => return Ok(false),
+                Descent::Unknown if !needs_proof => return Ok(false),
+                Descent::Disproven => needs_proof = true,
+                Descent::Unknown | Descent::Unreadable => {}
+            }
+        }
+        Ok(true)
+    }
+}
+
+fn obstacle(error: &Arc<ArchiveError>) -> Halt {
+    ArchiveError::Known(Arc::clone(error)).into()
 }
 
 /// Returns the revisions of a timeline through which each path from a victim to a root leads.

@@ -1,29 +1,38 @@
-//! Finds the timeline with the newest state among the ends that releases up to 0.4 have written.
+//! Infers which timeline is the newest, if releases up to 0.4 have written some of the open ends. Pure.
 //!
-//! **These rules are frozen.** They infer an order that later writers record; see [`order`](super::order).
+//! **These rules are frozen.** They stand in for the notes of later writers; see [`order`](super::order).
 //!
 //! The highest rank began last, so it normally has the newest state. But two archivers may write two timelines for a
 //! while, and the one that began first may live longer. Clocks cannot settle that alone, because they jump. So a
 //! timeline is the newest only if ranks, revisions and times agree, or if the archive explains their difference.
 //!
-//! [`Archive::facts`] gathers what the archive shows of two timelines, and [`Facts::case`] chooses without I/O.
+//! [`Ranks::facts`] gathers what the archive shows of two timelines, and [`Facts::case`] chooses without I/O.
 //!
 //! A snapshot that was saved without a quorum may have any age, so neither its rank nor its time makes it the newest.
 //! If it has a state that its cluster's other backups lack, only a user can choose.
 
 use std::cmp::{Ordering, Reverse};
 
-use super::chunk::Chunk;
-use super::graph::State;
+use super::graph::{Answer, Graph, Halt, State};
+use super::outline::Outline;
 use super::timeline::Timeline;
-use super::{Archive, ArchiveError, Catalog, NO_ROWS, Signature, TimelineId, TimelineName, usable};
+use crate::tools::backup::archive::format::{NO_ROWS, TimelineId, TimelineName};
 
-/// The timelines that have a base.
-pub(super) struct Order<'a> {
-    /// Begins with the newest. Has snapshots without a quorum only if the archive has nothing else.
-    pub(super) timelines: Vec<&'a Timeline>,
-    /// A timeline that may be newer than the first one.
-    pub(super) rival: Option<&'a Timeline>,
+pub(super) enum Ranking {
+    /// No timeline has a base.
+    Nothing,
+    /// This is a snapshot without a quorum only if the archive has nothing else.
+    Newest(TimelineId),
+    /// The defect of a timeline that cannot be restored at all, and may be the newest.
+    Lost(String),
+    /// The second timeline may be newer than the first.
+    Rivals([TimelineId; 2]),
+}
+
+/// The timelines to rank.
+pub(super) struct Ranks<'a> {
+    pub(super) graph: &'a Graph,
+    pub(super) outline: &'a Outline,
 }
 
 /// The facts about a *higher* timeline, and a *lower* timeline whose rank is not above that.
@@ -43,9 +52,9 @@ struct Facts {
     passes_end: Option<bool>,
     /// Whether the lower timeline has the later time, and no clock was set back in between.
     is_later_by_clock: bool,
-    /// See [`Catalog::has_break`].
+    /// See [`Outline::has_break`].
     has_break: bool,
-    /// See [`Catalog::has_sibling`].
+    /// See [`Ranks::has_sibling`].
     has_sibling: bool,
 }
 
@@ -202,73 +211,75 @@ impl Facts {
     }
 }
 
-impl Archive {
-    pub(super) async fn order<'a>(&self, catalog: &'a Catalog) -> Result<Order<'a>, ArchiveError> {
-        let mut ranked: Vec<&Timeline> =
-            catalog.timelines.iter().filter(|timeline| !timeline.bases.is_empty()).collect();
-        if ranked.is_empty() {
-            return Ok(order_of_stale(catalog));
+impl Ranks<'_> {
+    pub(super) fn newest(&self) -> Answer<Ranking> {
+        let mut ranked = self.outline.ranked(None, None);
+        if ranked.first().is_none_or(|first| first.may_be_stale()) {
+            // Among snapshots without a quorum, the member with the most revisions was the least stale.
+            ranked.sort_by_key(|it| Reverse((it.end(), it.name.users, it.name.id)));
+            let Some(newest) = ranked.first() else { return Ok(Ranking::Nothing) };
+            let is_rival = |other: &&Timeline| {
+                other.name.cluster != newest.name.cluster || other.name.users > newest.name.users
+            };
+            return Ok(self.ranking(newest, ranked.iter().copied().find(is_rival)));
         }
-        ranked.sort_by_cached_key(|it| Reverse((it.name.id.rank(), it.freshness())));
 
         // Go down the ranks, and take each timeline that is newer than the best so far.
         let mut newest = 0;
         let mut rival = None;
         let mut timelines = ranked.clone();
         for (position, &lower) in ranked.iter().enumerate().skip(1) {
-            match self.facts(catalog, ranked[newest], lower).await?.case().newer() {
+            match self.facts(ranked[newest], lower)?.case().newer() {
                 Newer::Higher => {}
                 Newer::Lower => {
                     timelines[..=position].rotate_right(1);
                     newest = position;
                     rival = None;
                 }
-                Newer::Unknown if self.are_one_snapshot(catalog, ranked[newest], lower).await? => {}
+                Newer::Unknown if self.are_one_snapshot(ranked[newest], lower)? => {}
                 Newer::Unknown => rival = rival.or(Some(lower)),
             }
         }
 
         // The cases are not transitive, so the result must also be newer than each timeline above it.
         for &higher in &ranked[..newest] {
-            if self.facts(catalog, higher, ranked[newest]).await?.case().newer() != Newer::Lower {
+            if self.facts(higher, ranked[newest])?.case().newer() != Newer::Lower {
                 rival = rival.or(Some(higher));
             }
         }
 
         // A backup that began after a snapshot without a quorum shows the cluster at a later moment.
         let last_rank = timelines[0].name.id.rank().max(timelines[0].saved_rank);
-        for stale in catalog.stale.iter().rev().filter(|it| it.name.id.rank() >= last_rank) {
+        for stale in self.outline.stale.iter().rev().filter(|it| it.name.id.rank() >= last_rank) {
             let mut own = timelines.clone();
             own.retain(|timeline| timeline.name.cluster == stale.name.cluster);
-            if rival.is_none() && self.goes_beyond(stale, &own).await? {
+            if rival.is_none() && self.graph.goes_beyond(stale, &own)? {
                 rival = Some(stale);
             }
         }
-        Ok(Order { timelines, rival })
+        Ok(self.ranking(timelines[0], rival))
+    }
+
+    fn ranking(&self, newest: &Timeline, rival: Option<&Timeline>) -> Ranking {
+        match (self.lost_end(newest), rival) {
+            (Some(defect), _) => Ranking::Lost(defect),
+            (None, Some(rival)) => Ranking::Rivals([newest.name.id, rival.name.id]),
+            (None, None) => Ranking::Newest(newest.name.id),
+        }
     }
 
     /// Whether two timelines have only one base each, with equal keys and users. Their order then changes no result.
-    async fn are_one_snapshot(
-        &self,
-        catalog: &Catalog,
-        one: &Timeline,
-        other: &Timeline,
-    ) -> Result<bool, ArchiveError> {
+    fn are_one_snapshot(&self, one: &Timeline, other: &Timeline) -> Answer<bool> {
         let state = |timeline: &Timeline| match timeline.bases[..] {
             [base] if timeline.chunks.is_empty() => Some(State::Base(base)),
             _ => None,
         };
         let Some((one, other)) = state(one).zip(state(other)) else { return Ok(false) };
-        self.ask(&catalog.known, |graph| graph.have_equal_keys(one, other)).await
+        self.graph.have_equal_keys(one, other)
     }
 
     /// The rank of `higher` is not below that of `lower`.
-    async fn facts(
-        &self,
-        catalog: &Catalog,
-        higher: &Timeline,
-        lower: &Timeline,
-    ) -> Result<Facts, ArchiveError> {
+    fn facts(&self, higher: &Timeline, lower: &Timeline) -> Answer<Facts> {
         let side = |timeline: &Timeline| Side {
             is_saved: timeline.is_saved(),
             begins_with_break: timeline.name.reason.is_break(),
@@ -286,116 +297,21 @@ impl Archive {
             is_overlapping: lower.extent().is_some_and(|it| it.contains(&higher.end())),
             passes_end: None,
             is_later_by_clock: lower.freshness().0 > higher.freshness().0
-                && !catalog.has_setback(lower, higher),
-            has_break: catalog.has_break(lower, higher),
-            has_sibling: catalog.has_sibling(lower),
+                && !self.has_setback(lower, higher),
+            has_break: self.outline.has_break(lower, higher),
+            has_sibling: self.has_sibling(lower),
         };
         // This fact may cost the download of a base, so it is read only where it can count.
         let has_chunk = lower.chunks.iter().any(|it| (it.after..=it.last).contains(&higher.end()));
         let may_count = !facts.is_past() || facts.may_have_false_break();
         if facts.goes_further() && may_count && has_chunk {
-            facts.passes_end = match self.passes_end_of(lower, higher).await {
+            facts.passes_end = match self.graph.passes_end_of(lower, higher) {
                 // A restore must not need the key of an abandoned history.
-                Err(ArchiveError::Key { .. }) if facts.is_past() => None,
+                Err(Halt::Refusal(error)) if facts.is_past() && error.lacks_key() => None,
                 passes_end => passes_end?,
             };
         }
         Ok(facts)
-    }
-
-    /// Whether a snapshot without a quorum has a state that `others` lack. They begin with the newest.
-    pub(super) async fn goes_beyond(
-        &self,
-        stale: &Timeline,
-        others: &[&Timeline],
-    ) -> Result<bool, ArchiveError> {
-        let newest_own = others.iter().position(|it| it.name.cluster == stale.name.cluster);
-        for (position, other) in others.iter().enumerate() {
-            let restorable = other.ranges().iter().map(|range| range.to_revision).max();
-            if Some(stale.end()) > restorable || stale.name.users > other.name.users {
-                continue;
-            }
-            // An older timeline may have another history with the same numbers, and a restored cluster may have
-            // skipped these numbers. So both need a proof.
-            if self.passes_end_of(other, stale).await?.unwrap_or(Some(position) == newest_own) {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Returns whether `longer` has the last keys of `shorter`, or `None` if no object shows that.
-    pub(super) async fn passes_end_of(
-        &self,
-        longer: &Timeline,
-        shorter: &Timeline,
-    ) -> Result<Option<bool>, ArchiveError> {
-        let end = shorter.end();
-        let mut signature = self.last_signature(shorter).await?;
-        let Some(witness) = self.witness(longer, end, signature).await? else { return Ok(None) };
-        let found = witness.signature(end);
-        if longer.name.users != shorter.name.users {
-            signature.users = found.users;
-        }
-        Ok(found.matches(signature))
-    }
-
-    /// Returns a readable chunk whose signature of a revision can be compared with `other`.
-    async fn witness(
-        &self,
-        timeline: &Timeline,
-        revision: i64,
-        other: Signature,
-    ) -> Result<Option<Chunk>, ArchiveError> {
-        let names = timeline.chunks.iter().filter(|it| (it.after..=it.last).contains(&revision));
-        for name in names {
-            let chunk = usable(self.chunk(timeline.name.id, *name, false).await)?.ok();
-            if let Some(chunk) = chunk.filter(|it| it.signature(revision).matches(other).is_some())
-            {
-                return Ok(Some(chunk));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Returns the signature of a timeline's last revision. Its digests are unknown if no object gives them.
-    pub(super) async fn last_signature(
-        &self,
-        timeline: &Timeline,
-    ) -> Result<Signature, ArchiveError> {
-        let end = timeline.end();
-        let chunk = timeline.chunks.iter().rfind(|chunk| chunk.last == end);
-        let base = timeline.bases.iter().find(|base| base.identity.revision == end);
-        let signature = match (chunk, base) {
-            (Some(name), _) => {
-                self.chunk(timeline.name.id, *name, false).await.map(|chunk| chunk.signature(end))
-            }
-            (None, Some(base)) if base.is_saved => self.claimed_signature(base).await,
-            (None, Some(base)) => self.open_base(base).await.map(|(_, signature)| signature),
-            (None, None) => Ok(Signature::default()),
-        };
-        Ok(usable(signature)?.unwrap_or_default())
-    }
-}
-
-/// Orders an archive that has only snapshots without a quorum. The member with the most revisions was the least stale.
-fn order_of_stale(catalog: &Catalog) -> Order<'_> {
-    let mut timelines: Vec<&Timeline> = catalog.stale.iter().collect();
-    timelines.sort_by_key(|it| Reverse((it.end(), it.name.users, it.name.id)));
-    let is_rival = |other: &&Timeline| {
-        let newest = timelines[0].name;
-        other.name.cluster != newest.cluster || other.name.users > newest.users
-    };
-    let rival = timelines.iter().copied().find(is_rival);
-    Order { timelines, rival }
-}
-
-impl Catalog {
-    /// Whether an archiver found another cluster or history after `lower` had begun, and not after `higher` had.
-    pub(super) fn has_break(&self, lower: &Timeline, higher: &Timeline) -> bool {
-        let ranks = lower.name.id.rank() + 1..=higher.name.id.rank();
-        let mut between = self.timelines.iter().filter(|it| ranks.contains(&it.name.id.rank()));
-        between.any(|timeline| timeline.name.reason.is_break())
     }
 
     /// Whether a timeline of the same rank has a higher ID, and lacks this timeline's end.
@@ -403,7 +319,7 @@ impl Catalog {
     /// An archiver compares the cluster only with the highest ID.
     fn has_sibling(&self, timeline: &Timeline) -> bool {
         let TimelineName { id, cluster, .. } = timeline.name;
-        let followed = self.timelines.iter().filter(|it| !it.is_saved() && !it.is_empty());
+        let followed = self.outline.timelines.iter().filter(|it| !it.is_saved() && !it.is_empty());
         let mut siblings = followed.filter(|it| it.name.id.rank() == id.rank() && it.name.id > id);
         siblings.any(|it| it.name.cluster != cluster || it.end() < timeline.end())
     }
@@ -411,26 +327,30 @@ impl Catalog {
     /// Whether a clock was set back between two timelines, so that their times cannot be compared.
     fn has_setback(&self, lower: &Timeline, higher: &Timeline) -> bool {
         let ranks = lower.name.id.rank() + 1..=higher.name.id.rank();
-        self.setbacks().any(|(id, _)| ranks.contains(&id.rank()))
+        self.outline.setbacks().any(|(id, _)| ranks.contains(&id.rank()))
     }
 
     /// Whether a break before `newest` has ended a timeline that cannot be restored, whatever its clock says.
     fn has_ended(&self, id: TimelineId, newest: &Timeline) -> bool {
         let ranks = id.rank() + 1..=newest.name.id.rank();
-        let name = self.timeline(id).map(|timeline| timeline.name);
-        let base = self.listing.bases.iter().find(|base| base.timeline == id);
+        let name = self.outline.timeline(id).map(|timeline| timeline.name);
+        let base = self.outline.listing.bases.iter().find(|base| base.timeline == id);
         let cluster = name.map(|name| name.cluster).or(base.map(|base| base.cluster));
         // See `Facts::is_past`.
         let may_be_twin = name.is_none_or(|name| name.reason.is_break())
             && cluster.is_none_or(|cluster| cluster == newest.name.cluster)
-            && !self.setbacks().any(|(later, _)| ranks.contains(&later.rank()));
-        let mut between = self.timelines.iter().filter(|it| ranks.contains(&it.name.id.rank()));
+            && !self.outline.setbacks().any(|(later, _)| ranks.contains(&later.rank()));
+        let mut between =
+            self.outline.timelines.iter().filter(|it| ranks.contains(&it.name.id.rank()));
         between.any(|timeline| timeline.name.reason.is_break()) && !may_be_twin
     }
 
     /// Returns the defect, if a timeline that cannot be restored at all may be newer than `newest`.
-    pub(super) fn lost_end(&self, newest: &Timeline) -> Option<String> {
-        if let Some(lost) = self.lost_snapshot.filter(|it| it.timeline > newest.name.id) {
+    fn lost_end(&self, newest: &Timeline) -> Option<String> {
+        let links = self.outline.snapshots.iter().map(|snapshot| snapshot.bases[0]);
+        let last = links.filter(|link| !self.graph.is_gone(link)).max_by_key(|link| link.timeline);
+        let lost = last.filter(|link| self.graph.defect(link).is_some());
+        if let Some(lost) = lost.filter(|link| link.timeline > newest.name.id) {
             let revision = lost.identity.revision;
             let is_later = revision != newest.end() && lost.time_ms > newest.recency().0;
             if revision > newest.end() || is_later {
@@ -439,11 +359,14 @@ impl Catalog {
                 ));
             }
         }
-        let baseless = self.timelines.iter().filter(|it| it.bases.is_empty() && !it.is_empty());
+        let baseless =
+            self.outline.timelines.iter().filter(|it| it.bases.is_empty() && !it.is_empty());
         let baseless = baseless.map(|it| (it.name.id, &it.chunks, "a base"));
-        let orphans = self.orphans.iter().map(|it| (it.id, &it.chunks, "its object in timelines/"));
+        let orphans =
+            self.outline.orphans.iter().map(|it| (it.id, &it.chunks, "its object in timelines/"));
         // A saved snapshot outranks the timeline from which it was taken.
-        let followed = self.timelines.iter().filter(|it| !it.is_saved() && !it.bases.is_empty());
+        let followed =
+            self.outline.timelines.iter().filter(|it| !it.is_saved() && !it.bases.is_empty());
         let followed_rank = followed.map(|it| it.name.id.rank()).max().unwrap_or(0);
         let mut lost = baseless.chain(orphans).filter(|(id, chunks, _)| {
             let goes_further = chunks.iter().any(|chunk| chunk.last > newest.end());

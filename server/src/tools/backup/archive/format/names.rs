@@ -14,11 +14,9 @@ use std::str::FromStr;
 
 use chrono::{DateTime, SecondsFormat, Utc};
 
-use super::Identity;
-
-pub(super) const TIMELINES: &str = "timelines";
-pub(super) const BASES: &str = "bases";
-pub(super) const CHUNKS: &str = "chunks";
+pub(crate) const TIMELINES: &str = "timelines";
+pub(crate) const BASES: &str = "bases";
+pub(crate) const CHUNKS: &str = "chunks";
 
 /// The time by which an archiver may see a revision after its commit. Clocks that differ by less count as equal.
 pub(crate) const DELAY_MS_MAX: i64 = 5000;
@@ -61,7 +59,7 @@ impl TimelineId {
     }
 
     /// Returns the ID by which a user names one writer's part of this timeline. No object has that ID.
-    pub(super) fn branch(self, writer: u32) -> Self {
+    pub(crate) fn branch(self, writer: u32) -> Self {
         Self(self.0 ^ u64::from(writer))
     }
 
@@ -142,17 +140,26 @@ pub(crate) struct TimelineName {
 }
 
 impl TimelineName {
-    pub(super) fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         let Self { id, cluster, users, reason } = self;
         format!("{TIMELINES}/{id}-{cluster:016x}-{users}-{}", reason.word())
     }
 
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let [id, cluster, users, word] = fields(text)?;
         let (reason, ..) = *REASONS.iter().find(|(_, known, _)| *known == word)?;
         let (id, cluster, users) = (id.parse().ok()?, hex(cluster)?, users.parse().ok()?);
         Some(Self { id, cluster, users, reason }).filter(|name| is_named(&name.path(), text))
     }
+}
+
+/// The place of a snapshot in a history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Identity {
+    pub(crate) revision: i64,
+    pub(crate) fingerprint: u32,
+    /// See [`users_version`].
+    pub(crate) users: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -187,7 +194,7 @@ impl BaseName {
         )
     }
 
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let (stem, extension) = text.split_once('.')?;
         let [time_ms, number, fingerprint, cluster, users, timeline] = fields(stem)?;
         let identity = Identity {
@@ -203,12 +210,12 @@ impl BaseName {
     }
 
     /// Returns the name under which a timeline keeps a copy of this saved snapshot.
-    pub(super) fn copy_in(self, timeline: TimelineId) -> Self {
+    pub(crate) fn copy_in(self, timeline: TimelineId) -> Self {
         Self { timeline, is_saved: false, ..self }
     }
 
     /// Whether the names agree. A saved snapshot also needs a proof.
-    pub(super) fn may_belong_to(&self, timeline: &TimelineName) -> bool {
+    pub(crate) fn may_belong_to(&self, timeline: &TimelineName) -> bool {
         (self.is_saved || self.timeline == timeline.id)
             && (self.cluster, self.identity.users) == (timeline.cluster, timeline.users)
     }
@@ -241,14 +248,14 @@ impl Span {
     }
 
     /// Returns the times that both spans have.
-    pub(super) fn overlap(self, other: Self) -> Option<Self> {
+    pub(crate) fn overlap(self, other: Self) -> Option<Self> {
         let from_ms = self.from_ms.max(other.from_ms);
         let to_ms = self.to_ms.min(other.to_ms);
         (from_ms <= to_ms).then_some(Self { from_ms, to_ms })
     }
 
     /// Returns the times before and after `other`.
-    pub(super) fn without(self, other: Self) -> impl Iterator<Item = Self> {
+    pub(crate) fn without(self, other: Self) -> impl Iterator<Item = Self> {
         let before = Self { to_ms: self.to_ms.min(other.from_ms - 1), ..self };
         let after = Self { from_ms: self.from_ms.max(other.to_ms + 1), ..self };
         [before, after].into_iter().filter(|rest| rest.from_ms <= rest.to_ms)
@@ -266,11 +273,11 @@ impl ChunkName {
     }
 
     /// Returns a text that sorts before exactly the chunks that end at `revision` or later.
-    pub(super) fn start(revision: i64) -> String {
+    pub(crate) fn start(revision: i64) -> String {
         if revision > 0 { format!("{revision:019}") } else { String::new() }
     }
 
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let [last, after, seen_ms, from_ms, to_ms, writer] = fields(text)?;
         let name = Self {
             after: revision(after)?,
@@ -294,19 +301,69 @@ impl ChunkName {
     }
 
     /// Orders the chunks of one writer.
-    pub(super) fn reach(&self) -> (i64, i64) {
+    pub(crate) fn reach(&self) -> (i64, i64) {
         (self.last, self.span.to_ms)
     }
 
     /// Whether this chunk has all revisions and times of another chunk, so that it can replace that chunk.
-    pub(super) fn covers(&self, other: &Self) -> bool {
+    pub(crate) fn covers(&self, other: &Self) -> bool {
         let is_same_span = self.writer == other.writer && self.span.from_ms == other.span.from_ms;
         let has_revisions = self.after <= other.after && other.last <= self.last;
         is_same_span && has_revisions && other.span.to_ms <= self.span.to_ms
     }
 }
 
-pub(super) fn chunks_of(timeline: TimelineId) -> String {
+/// A base, or the last chunk of a segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum End {
+    Base(BaseName),
+    Chunk(TimelineId, ChunkName),
+}
+
+impl End {
+    pub(crate) fn path(&self) -> String {
+        match self {
+            Self::Base(base) => base.path(),
+            Self::Chunk(id, chunk) => chunk.path(*id),
+        }
+    }
+
+    pub(crate) fn parse(path: &str) -> Option<Self> {
+        let (_, name) = path.split_once('/')?;
+        match name.split_once('/') {
+            Some((id, name)) => Some(Self::Chunk(id.parse().ok()?, ChunkName::parse(name)?)),
+            None => BaseName::parse(name).map(Self::Base),
+        }
+    }
+
+    pub(crate) fn timeline(&self) -> TimelineId {
+        match self {
+            Self::Base(base) => base.timeline,
+            Self::Chunk(id, _) => *id,
+        }
+    }
+
+    pub(crate) fn revision(&self) -> i64 {
+        match self {
+            Self::Base(base) => base.identity.revision,
+            Self::Chunk(_, chunk) => chunk.last,
+        }
+    }
+
+    /// Returns the last sign of life, by the writer's clock.
+    pub(crate) fn latest_ms(&self) -> i64 {
+        match self {
+            Self::Base(base) => base.time_ms,
+            Self::Chunk(_, chunk) => chunk.latest_ms(),
+        }
+    }
+
+    pub(crate) fn may_be_stale(&self) -> bool {
+        matches!(self, Self::Base(base) if base.may_be_stale)
+    }
+}
+
+pub(crate) fn chunks_of(timeline: TimelineId) -> String {
     format!("{CHUNKS}/{timeline}")
 }
 

@@ -1,0 +1,222 @@
+//! Compares the commands that read single revisions with the model: a restore to a revision, `history` and an undo.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use super::World;
+use super::cluster::State;
+use super::commands::{self, Restored};
+use super::invariants::{Checked, OFFERED, RIGHT, UNREFUSED, at_once, violation};
+use super::model::{Model, Object};
+use crate::logic::mvcc::stored;
+use crate::tools::backup::archive::{
+    ArchiveError, Event, Excerpt, Filter, Listed, Reader, Span, Stretch, Target, TimelineId,
+    history,
+};
+
+const LISTED: &str = "history lists the branch that a restore takes";
+const UNDONE: &str = "an undo reads one history of the cluster";
+
+impl Model<'_> {
+    /// Returns the state that the last epoch in a timeline has under a revision, and a chunk with that state.
+    fn latest_at(&self, timeline: TimelineId, revision: i64) -> Option<(&Object, &Rc<State>)> {
+        let chunks = self.chunks().filter(|chunk| chunk.timeline == timeline);
+        let states =
+            chunks.flat_map(|chunk| chunk.states[1..].iter().map(move |state| (chunk, state)));
+        let own = states.filter(|(_, state)| state.revision == revision);
+        own.max_by_key(|(chunk, _)| (self.epoch(chunk), chunk.reading.listed_tick))
+    }
+
+    fn is_undamaged(&self) -> bool {
+        self.has_marker
+            && self.objects.iter().all(|object| object.is_intact)
+            && !self.lacks_objects()
+    }
+}
+
+impl World<'_> {
+    pub(super) fn check_revision(
+        &mut self,
+        model: &Model<'_>,
+        timeline: TimelineId,
+        revision: i64,
+        is_offered: bool,
+    ) -> Checked {
+        let states = model.states_at(timeline, revision);
+        let are_restorable = states.iter().all(|it| model.restorable.contains(&(timeline, it.id)));
+        let is_forked = states.iter().any(|it| it.content != states[0].content);
+        let latest = model.latest_at(timeline, revision);
+        // Where no note orders two writers, the restore must at least name the other branch.
+        let is_abandoned = |restored: &Restored| {
+            latest.is_some_and(|(chunk, state)| {
+                !restored.is(state) && (!restored.has_notes || model.is_recorded_as_last(chunk))
+            })
+        };
+        let request = || format!("revision {revision} of timeline {timeline}");
+        match self.restore(Target::Revision(revision), Some(timeline)) {
+            Ok(restored) if is_abandoned(&restored) => {
+                violation(RIGHT, format!("{} gives the abandoned {restored:?}", request()))
+            }
+            Ok(restored) if states.iter().any(|state| restored.is(state)) => {
+                self.check_state(model, &restored)
+            }
+            Ok(restored) => violation(RIGHT, format!("{} is not {restored:?}", request())),
+            Err(ArchiveError::Doubt(_)) if model.hides_branch(timeline, revision) => Ok(()),
+            Err(error) if is_offered && !is_forked => {
+                violation(OFFERED, format!("{}: {error}", request()))
+            }
+            Err(error) if are_restorable && model.has_marker => {
+                violation(UNREFUSED, format!("{}: {error}", request()))
+            }
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Without `--timeline`, a revision of the newest state's timeline gives that timeline's state.
+    pub(super) fn check_plain_revision(&mut self, model: &Model<'_>, revision: i64) -> Checked {
+        let ends = model.ends();
+        let newest = model.newest(&ends).filter(|_| model.demands_newest(&ends));
+        let own = newest.and_then(|end| {
+            let state = end.last().history().find(|state| state.revision == revision)?;
+            let is_plain =
+                model.states_at(end.timeline, revision).iter().all(|it| it.id == state.id);
+            let is_restorable = model.restorable.contains(&(end.timeline, state.id));
+            (is_plain && is_restorable && !model.hides_branch(end.timeline, revision))
+                .then_some(state)
+        });
+        match (self.restore(Target::Revision(revision), None), own) {
+            (Ok(restored), _)
+                if restored.revision != revision
+                    || own.is_some_and(|state| !restored.is(state)) =>
+            {
+                violation(RIGHT, format!("revision {revision} is not {restored:?}"))
+            }
+            (Ok(restored), _) => {
+                self.check_state(model, &restored)?;
+                self.check_other_member(&restored)
+            }
+            (Err(error), Some(_)) => violation(UNREFUSED, format!("revision {revision}: {error}")),
+            (Err(_), None) => Ok(()),
+        }
+    }
+
+    /// Each listed revision is true. In an undamaged archive, the list has the last writer's branch, and names any other.
+    pub(super) fn check_history(&mut self, model: &Model<'_>, timeline: TimelineId) -> Checked {
+        let chunks = || model.chunks().filter(|chunk| chunk.timeline == timeline);
+        let last = chunks().max_by_key(|chunk| {
+            (model.epoch(chunk), chunk.reading.listed_tick, chunk.last().revision)
+        });
+        let Some(last) = last.filter(|chunk| !chunk.is_orphan && model.has_marker) else {
+            return Ok(());
+        };
+        let times = Span { from_ms: i64::MIN, to_ms: i64::MAX };
+        let filter =
+            Filter { prefix: Vec::new(), times, timeline: Some(timeline), with_values: true };
+        let mut rows = BTreeMap::new();
+        let take = &mut |row: Listed| rows.insert(row.revision, row).is_none();
+        let omissions = match at_once(history(&self.reader(), &filter, take)) {
+            Ok(omissions) => omissions,
+            Err(error) => return violation(UNREFUSED, format!("history: {error}")),
+        };
+        let fails = |reason: String| violation(LISTED, format!("timeline {timeline}: {reason}"));
+        for (revision, row) in &rows {
+            if !model.states_at(timeline, *revision).iter().any(|state| has_changes(state, row)) {
+                return fails(format!("revision {revision} never had these changes"));
+            }
+        }
+        if !model.is_undamaged() || !model.is_recorded_as_last(last) {
+            return Ok(());
+        }
+
+        // Compare the list with the last writer's chunks.
+        let own = chunks().filter(|chunk| chunk.writer == last.writer);
+        for state in own.flat_map(|chunk| &chunk.states[1..]) {
+            if !rows.get(&state.revision).is_some_and(|row| has_changes(state, row)) {
+                return fails(format!("it lacks the newer revision {}", state.revision));
+            }
+        }
+        let end = last.last();
+        let leaves = |state: &Rc<State>| {
+            let common = state.history().find(|it| it.revision <= end.revision);
+            common.is_some_and(|it| it.revision == end.revision && it.content != end.content)
+        };
+        for revision in rows.keys().filter(|revision| **revision > end.revision) {
+            if model.states_at(timeline, *revision).into_iter().all(leaves) {
+                return fails(format!("revision {revision} is of the abandoned branch"));
+            }
+        }
+        let is_forked = model.states_at(timeline, end.revision).into_iter().any(leaves);
+        let has_one_history = chunks().all(|chunk| model.epoch(chunk) == model.epoch(last));
+        match omissions.branches.is_empty() {
+            true if is_forked => fails("it names no other branch".to_owned()),
+            false if has_one_history => fails(format!("it names {:?}", omissions.branches)),
+            _ => Ok(()),
+        }
+    }
+
+    /// The events of each stretch lead through states of the cluster. The first stretch ends with the `newest` state.
+    pub(super) fn check_undo(&mut self, model: &Model<'_>, newest: Option<Restored>) -> Checked {
+        let archive = self.reader();
+        let stretches = at_once(async { Stretch::all(&Reader::list(&archive).await?, None).await });
+        let stretches = match stretches {
+            Ok(stretches) => stretches,
+            Err(error) if newest.is_some() && model.is_undamaged() => {
+                return violation(UNREFUSED, format!("an undo: {error}"));
+            }
+            Err(_) => return Ok(()),
+        };
+        for (position, stretch) in stretches.iter().enumerate().take(3) {
+            let last_revision = stretch.end.revision;
+            let mut events = Vec::new();
+            let take = &mut |event: Event| events.push(event);
+            let mut excerpt =
+                Excerpt { is_selected: &|_| true, last_revision, needs_history: true, take };
+            let oldest = match at_once(stretch.read_excerpt(&mut excerpt)) {
+                Ok(oldest) => oldest,
+                Err(error) if model.is_undamaged() => {
+                    return violation(UNREFUSED, format!("an undo: {error}"));
+                }
+                Err(_) => continue,
+            };
+            let keys = follow(model, events, oldest, last_revision)?;
+            if newest.as_ref().is_some_and(|newest| position == 0 && newest.keys != keys) {
+                return violation(
+                    UNDONE,
+                    format!("it ends with {keys:?}, and not with {newest:?}"),
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks the state after each revision from `oldest` on, and returns the last keys.
+fn follow(
+    model: &Model<'_>,
+    events: Vec<Event>,
+    oldest: i64,
+    last: i64,
+) -> Result<BTreeMap<Bytes, Bytes>, super::Violation> {
+    let mut keys = BTreeMap::new();
+    let mut events = events.into_iter().peekable();
+    for revision in oldest..=last {
+        while let Some(event) = events.next_if(|event| event.revision <= revision) {
+            commands::apply(&mut keys, event);
+        }
+        if model.cluster.content_of(revision, &keys).is_none() {
+            violation(UNDONE, format!("revision {revision} never had {keys:?}"))?;
+        }
+    }
+    Ok(keys)
+}
+
+/// Whether a row of `history` has exactly the changes of a state's revision.
+fn has_changes(state: &State, row: &Listed) -> bool {
+    let value = |key: &Bytes| state.keys.get(key).and_then(stored::decode).map(|row| row.value);
+    let expected: BTreeMap<&Bytes, Option<Bytes>> =
+        state.changed.iter().map(|key| (key, value(key))).collect();
+    let puts = row.puts.iter().map(|(key, value)| (key, Some(value.clone())));
+    expected == puts.chain(row.deletes.iter().map(|key| (key, None))).collect()
+}

@@ -1,0 +1,163 @@
+//! The facts that a listing of a target has found. Pure.
+
+use super::records::Intent;
+use crate::tools::backup::archive::{BaseName, ClusterOrder, DELAY_MS_MAX, TimelineId};
+use crate::tools::backup::location::FileEntry;
+use crate::tools::backup::newest::Position;
+
+/// Two clocks that differ by more than this are no longer taken for the reason of a contradiction.
+pub(super) const SKEW_MS_MAX: i64 = 10 * 60 * 1000;
+
+/// A snapshot, or the part of an archive that belongs to one cluster ID.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Backup {
+    /// The file or the directory in the target.
+    pub(crate) name: String,
+    /// A backup with an owner also has a cluster ID and an end.
+    pub(crate) owner: Option<String>,
+    pub(crate) cluster: Option<u64>,
+    pub(crate) from_revision: Option<i64>,
+    pub(crate) end: Option<Position>,
+    /// The number of keys, if a manifest names it.
+    pub(crate) keys: Option<u64>,
+    pub(crate) from_ms: i64,
+    pub(crate) to_ms: i64,
+    /// The timeline that has the end. Only an archive has one.
+    pub(crate) timeline: Option<TimelineId>,
+    pub(crate) is_encrypted: bool,
+    pub(crate) may_be_stale: bool,
+    pub(crate) standing: Standing,
+    pub(crate) stamp: Stamp,
+}
+
+/// A further time of a backup, which only a comparison with another backup needs.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) enum Stamp {
+    #[default]
+    Unknown,
+    /// The time of a snapshot's upload, by the store's clock. A copy of the target has later times.
+    Stored(i64),
+    /// The last time at which an archiver has found its cluster at the newest state. It may see a revision much later.
+    Confirmed(i64),
+}
+
+/// The place that the writers of an archive have given a backup. A rollback can keep the cluster ID.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) enum Standing {
+    /// No archive links this snapshot.
+    #[default]
+    Unrecorded,
+    /// The snapshot's archive has a later state, or must compare the snapshot with another end.
+    Superseded,
+    /// The newest state of the backup.
+    Open(Position),
+    /// The archive has several ends, and the furthest may be abandoned.
+    Disputed,
+}
+
+/// A record that exists, but cannot be understood.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Defect {
+    pub(crate) owner: Option<String>,
+    pub(crate) text: String,
+}
+
+/// The contents of a target.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Survey {
+    /// Ordered by owner, and then by time.
+    pub(crate) backups: Vec<Backup>,
+    pub(crate) intents: Vec<Intent>,
+    pub(crate) defects: Vec<Defect>,
+    pub(crate) gaps: Gaps,
+    /// The folders that are no archives. They may be other targets.
+    pub(crate) other_folders: Vec<String>,
+}
+
+/// The parts of a target that are gone, offline or denied.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Gaps {
+    /// The snapshots of which only the manifest is left.
+    pub(super) missing: Vec<Backup>,
+    /// The path of each unreadable intent, and the cluster ID in that path.
+    pub(super) intents: Vec<(String, Option<u64>)>,
+    /// The error of each unreadable record.
+    pub(crate) refusals: Vec<String>,
+}
+
+impl Backup {
+    /// Describes a snapshot by the listing alone.
+    pub(super) fn unknown(name: &str, file: &FileEntry) -> Self {
+        let time_ms = file.modified_ms;
+        let stamp = Stamp::Stored(file.stored_by_ms);
+        Self { name: name.to_owned(), from_ms: time_ms, to_ms: time_ms, stamp, ..Self::default() }
+    }
+
+    /// Returns the state that a restore gives. After a rollback, an archive's `end` lies above that state.
+    pub(crate) fn newest(&self) -> Option<Position> {
+        if let Standing::Open(position) = self.standing { Some(position) } else { self.end }
+    }
+
+    /// Takes its standing from the order in the archive `name`.
+    pub(super) fn place_in(&mut self, name: &str, order: &ClusterOrder) {
+        let Some(end) = self.end.filter(|_| self.cluster == Some(order.cluster)) else { return };
+        let is_own =
+            |link: &BaseName| (link.time_ms, link.identity.revision) == (self.to_ms, end.revision);
+        if self.timeline.is_none() {
+            self.standing = match order.links.iter().find(|(link, _)| is_own(link)) {
+                Some((_, true)) if order.is_disputed => Standing::Disputed,
+                Some((_, true)) => Standing::Open(end),
+                Some((_, false)) => Standing::Superseded,
+                None => self.standing,
+            };
+        } else if self.name == name {
+            let position = order.position;
+            self.stamp = Stamp::Confirmed(order.confirmed_ms);
+            self.standing =
+                if order.is_disputed { Standing::Disputed } else { Standing::Open(position) };
+            self.timeline = self.timeline.filter(|_| position == end).or(Some(order.timeline));
+        }
+    }
+
+    /// Whether the clocks show that this backup's cluster was alive after the time `other_ms` of another backup.
+    ///
+    /// The writers may run on two machines. For two snapshots, the store's one clock can show that a clock was ahead.
+    pub(super) fn is_later_than(&self, other: &Self, other_ms: i64) -> bool {
+        match (self.stamp, other.stamp) {
+            (Stamp::Stored(stored_ms), Stamp::Stored(other_stored_ms)) => {
+                let lead_ms = self.to_ms - other_ms;
+                // A copy of the target has any order, but never a time before the save.
+                let is_skew = stored_ms < self.to_ms && stored_ms < other_stored_ms;
+                // Of two saves that run at once, the first may get its response last.
+                let has_overlapped = lead_ms <= DELAY_MS_MAX && self.to_ms <= other_stored_ms;
+                lead_ms > 0 && !is_skew && !has_overlapped
+            }
+            (Stamp::Confirmed(confirmed_ms), _) => confirmed_ms > other_ms + DELAY_MS_MAX,
+            _ => self.to_ms > other_ms + DELAY_MS_MAX,
+        }
+    }
+
+    /// Returns the cluster ID of an archive. A snapshot is restored without one.
+    pub(crate) fn archived_cluster(&self) -> Option<u64> {
+        self.timeline.and(self.cluster)
+    }
+
+    /// Returns the text by which a person chooses this backup.
+    pub(crate) fn id(&self) -> String {
+        match self.archived_cluster() {
+            Some(cluster) => format!("{}@{cluster:x}", self.name),
+            None => self.name.clone(),
+        }
+    }
+}
+
+impl Survey {
+    /// Returns each owner once.
+    pub(crate) fn owners(&self) -> Vec<&str> {
+        let backups = self.backups.iter().chain(&self.gaps.missing);
+        let mut owners: Vec<&str> = backups.flat_map(|it| it.owner.as_deref()).collect();
+        owners.sort_unstable();
+        owners.dedup();
+        owners
+    }
+}
