@@ -8,10 +8,10 @@ use quorate_proto::jobs::Report;
 
 use super::progress::Progress;
 use super::save::{Draft, PRIVATE_MODE, check, mark};
-use super::{CommandError, failed, fetch, flag, keyring, open, place, say, warn_if_stale};
+use super::{CommandError, failed, fetch_marked, flag, keyring, open, place, say, warn_if_stale};
 use crate::storage::backup::{self, ConvertError, EtcdVersion, Image};
 use crate::tools::backup::encryption::Keyring;
-use crate::tools::backup::location::{LocalFile, Location, Manifest, Provenance};
+use crate::tools::backup::location::{LocalFile, Location, Manifest, Marks, Provenance};
 
 pub(super) const NAME: &str = "convert";
 pub(super) const VERSION: &str = "etcd-version";
@@ -44,7 +44,7 @@ pub(super) async fn run(source: &Location, args: &ArgMatches) -> Result<(), Comm
     let keyring = keyring(args)?;
     let draft = Draft::new(target.part(PRIVATE_MODE)?, &keyring)?;
 
-    let file = fetch(source, &keyring).await?;
+    let (file, marks) = fetch_marked(source, &keyring).await?;
     let image = open(file.path(), source)?;
     // The new digest must not vouch for corrupt bytes.
     if !args.get_flag("skip-hash-check") {
@@ -53,8 +53,8 @@ pub(super) async fn run(source: &Location, args: &ArgMatches) -> Result<(), Comm
     write(&image, source, version, draft.plaintext())?;
 
     let summary = check(&open(draft.plaintext().path(), &target)?, &target)?;
-    let may_be_stale = warn_if_stale(source).await;
-    let is_lossy = source.is_marked_lossy(&summary).await;
+    warn_if_stale(source, marks);
+    let Marks { may_be_stale, is_lossy } = marks;
     let manifest = Manifest { summary, may_be_stale, is_lossy, provenance: Provenance::default() };
     target.store(draft.finish()?, &manifest, &mut Progress::callback("Uploaded")).await?;
     if let Location::File(path) = &target {

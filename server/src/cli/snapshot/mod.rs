@@ -52,7 +52,7 @@ use crate::storage::os_fs::open_read_only;
 pub(crate) use crate::text::size;
 use crate::tools::backup::archive::Archive;
 use crate::tools::backup::encryption::{DecryptError, Keyring, is_encrypted_file};
-use crate::tools::backup::location::{LocalFile, Location, Summary};
+use crate::tools::backup::location::{LocalFile, Location, Marks, Summary};
 use crate::tools::backup::survey::is_owner;
 use crate::tools::backup::{RestoreTerms, Restored, restore_on};
 use crate::tools::client::Credentials;
@@ -382,11 +382,11 @@ async fn status_as(format: &str, place: &Location, keyring: &Keyring) -> Result<
 }
 
 async fn verify(place: &Location, keyring: &Keyring) -> Result<Summary, CommandError> {
-    let file = fetch(place, keyring).await?;
+    let (file, marks) = fetch_marked(place, keyring).await?;
     let image = open(file.path(), place)?;
     image.check_digest()?;
     let summary = summarize(&image, place)?;
-    let verdict = match place.is_marked_lossy(&summary).await {
+    let verdict = match marks.is_lossy {
         true => "can be restored, but lacks data that its salvage could not read",
         false => "is complete",
     };
@@ -441,17 +441,15 @@ pub(super) async fn restore_with(
 ) -> Result<Restored, CommandError> {
     let keyring = keys::given(args)?;
     find_members(config).await?;
-    warn_if_stale(place).await;
-    restore_snapshot(place, &keyring, config, terms(args), !args.get_flag("skip-hash-check")).await
+    let (file, marks) = fetch_marked(place, &keyring).await?;
+    warn_if_stale(place, marks);
+    restore_file(&file, place, config, terms(args), !args.get_flag("skip-hash-check"))
 }
 
-/// Warns of a snapshot that was saved without a quorum. Returns whether it was.
-async fn warn_if_stale(place: &Location) -> bool {
-    let may_be_stale = place.is_marked_stale().await;
-    if may_be_stale {
+fn warn_if_stale(place: &Location, marks: Marks) {
+    if marks.may_be_stale {
         warn(&format!("{place} was saved without a quorum, so it may lack acknowledged writes"));
     }
-    may_be_stale
 }
 
 async fn restore_snapshot(
@@ -461,7 +459,17 @@ async fn restore_snapshot(
     terms: RestoreTerms,
     checks_digest: bool,
 ) -> Result<Restored, CommandError> {
-    let file = fetch(place, keyring).await?;
+    restore_file(&fetch(place, keyring).await?, place, config, terms, checks_digest)
+}
+
+/// `file` has the plaintext of the snapshot at `place`.
+fn restore_file(
+    file: &LocalFile,
+    place: &Location,
+    config: &Config,
+    terms: RestoreTerms,
+    checks_digest: bool,
+) -> Result<Restored, CommandError> {
     let image = open(file.path(), place)?;
     let setup = setup(config, Arc::new(BulkFs)).map_err(failed("start"))?;
     let (mut progress, total) = (Progress::new("Restored"), image.bytes());
@@ -473,8 +481,29 @@ async fn restore_snapshot(
 
 /// Returns the plaintext of a snapshot as a file on this machine.
 pub(super) async fn fetch(place: &Location, keyring: &Keyring) -> Result<LocalFile, CommandError> {
-    let stored = place.fetch(&mut Progress::callback("Downloaded")).await;
-    let mut file = stored.map_err(CommandError::Snapshot)?;
+    plaintext(fetch_stored(place).await?, place, keyring)
+}
+
+/// As [`fetch`], and also returns the marks that the snapshot's own manifest has.
+async fn fetch_marked(
+    place: &Location,
+    keyring: &Keyring,
+) -> Result<(LocalFile, Marks), CommandError> {
+    let stored = fetch_stored(place).await?;
+    let marks = place.marks(stored.path()).await;
+    Ok((plaintext(stored, place, keyring)?, marks))
+}
+
+async fn fetch_stored(place: &Location) -> Result<LocalFile, CommandError> {
+    place.fetch(&mut Progress::callback("Downloaded")).await.map_err(CommandError::Snapshot)
+}
+
+/// Decrypts the stored bytes of the snapshot at `place`, if they are encrypted.
+fn plaintext(
+    mut file: LocalFile,
+    place: &Location,
+    keyring: &Keyring,
+) -> Result<LocalFile, CommandError> {
     let is_encrypted = is_encrypted_file(file.path()).map_err(cannot_open(place))?;
     if is_encrypted {
         let plain = LocalFile::unnamed()?;

@@ -9,7 +9,7 @@ use object_store::path::Path as ObjectPath;
 use object_store::{GetOptions, GetRange, MultipartUpload, ObjectStoreExt as _, ObjectStoreScheme};
 
 use super::object::{Failure, Object, existing};
-use super::{Entries, FileEntry, LocalFile, LocationError, Progress};
+use super::{Entries, FileEntry, LocalFile, LocationError, Progress, StoreRefusal};
 
 pub(super) struct Bucket {
     url: String,
@@ -138,6 +138,16 @@ impl Bucket {
             first_failure = first_failure.or(existing(result).err());
         }
         first_failure.map_or(Ok(()), |cause| Err(self.failed("delete in", "", &cause)))
+    }
+
+    pub(super) async fn check_deletable(&self, probes: Vec<String>) -> Result<(), LocationError> {
+        match self.delete(probes).await {
+            Err(LocationError::Refused { action, url, reason, refusal: StoreRefusal::Denied }) => {
+                let reason = format!("the credentials may not delete; grant that right ({reason})");
+                Err(LocationError::Refused { action, url, reason, refusal: StoreRefusal::Denied })
+            }
+            _ => Ok(()),
+        }
     }
 
     fn path(&self, name: &str) -> Result<ObjectPath, LocationError> {

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::io::Errno;
 
 use super::{Entries, FileEntry, LocalFile, LocationError, Progress, sync_folder};
 
@@ -144,6 +146,28 @@ impl Directory {
         // The caller relies on the order of its calls, also after a power failure.
         let synced = self.run("delete", last, |path| existing(sync_folder(path)).map(drop)).await;
         first_failure.map_or(synced, Err)
+    }
+
+    /// Checks the directories of these names. Removing an absent file would not reveal a missing right.
+    pub(super) fn check_deletable(&self, names: &[String]) -> Result<(), LocationError> {
+        for path in names.iter().map(|name| self.0.join(name)) {
+            let directory = path.parent().unwrap_or(&self.0);
+            let checked =
+                accessat(CWD, directory, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS);
+            if let Err(error @ (Errno::ACCESS | Errno::ROFS)) = checked {
+                return Err(failed("delete in", directory)(error.into()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares the times of the last status change, which no copy or move can set back.
+    pub(super) fn is_written_later(&self, name: &str, other: &str) -> Option<bool> {
+        let changed = |name: &str| {
+            let file = fs::metadata(self.0.join(name)).ok()?;
+            Some((file.ctime(), file.ctime_nsec()))
+        };
+        Some(changed(name)? > changed(other)?)
     }
 
     /// Runs work on one file in another thread, because a disk may stall.

@@ -12,6 +12,9 @@ use super::{LocalFile, Location, LocationError, Progress};
 #[cfg(feature = "simulation")]
 use crate::tools::backup::simulation::Memory;
 
+/// Ends the name of an object that never exists. A policy that allows deleting manifests also covers this name.
+const PROBE_SUFFIX: &str = ".quorate-probe.json";
+
 /// A directory or a prefix. A name is relative to it, has `/` as its separator, and may begin with `../`.
 ///
 /// An object appears whole or not at all.
@@ -191,6 +194,28 @@ impl Folder {
     /// Tries all names, in any order, and then returns the first failure.
     pub(crate) async fn delete(&self, names: Vec<String>) -> Result<(), LocationError> {
         either!(self.delete(names))
+    }
+
+    /// Fails if the caller lacks the right to delete objects whose names begin with these prefixes.
+    ///
+    /// The check deletes only names that no command writes, so it removes nothing. A store checks the right before it
+    /// looks for the object. A lock on an existing object, and any other failure, show only in the real deletion.
+    #[cfg_attr(not(feature = "object-storage"), allow(clippy::unused_async))]
+    pub(crate) async fn check_deletable(&self, prefixes: &[&str]) -> Result<(), LocationError> {
+        let probes: Vec<String> =
+            prefixes.iter().map(|prefix| format!("{prefix}{PROBE_SUFFIX}")).collect();
+        match &self.kind {
+            Kind::Directory(directory) => directory.check_deletable(&probes),
+            #[cfg(feature = "object-storage")]
+            Kind::Bucket(bucket) => bucket.check_deletable(probes).await,
+            #[cfg(feature = "simulation")]
+            Kind::Memory(_) => Ok(()),
+        }
+    }
+
+    /// Returns whether a file was written after its manifest, or `None` for a store that keeps only coarse times.
+    pub(super) fn is_written_later(&self, file: &str, manifest: &str) -> Option<bool> {
+        self.directory()?.is_written_later(file, manifest)
     }
 }
 

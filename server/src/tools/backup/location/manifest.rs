@@ -1,6 +1,9 @@
 //! The manifest `NAME.json`, which describes the snapshot `NAME`. No restore depends on it.
 //!
 //! Each object has a manifest. A file has one only if it has an owner, or was saved without a quorum.
+//!
+//! Other programs delete and copy snapshots without their manifests. So a manifest counts only for the file with its
+//! `sha256`. A command compares that digest before it reports a mark, and a listing does so upon a suspicion.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -13,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::file::{cannot_create, sync_folder, with_suffix};
-use super::{Folder, Location, LocationError, Summary};
+use super::{FileEntry, Folder, Location, LocationError, Summary};
 use crate::tools::backup::encryption::is_encrypted_file;
 use crate::tools::backup::hex;
 use crate::tools::backup::survey::Position;
@@ -25,6 +28,8 @@ const CREATOR: &str = "quorate ";
 pub(super) const MANIFEST_BYTES_MAX: u64 = 64 << 10;
 /// A restore waits this long for a manifest, which can only add a warning.
 const MARK_WAIT_MAX: Duration = Duration::from_secs(10);
+/// A save in Google Cloud Storage, and a copy of a whole bucket, may store a snapshot this long after its manifest.
+const COPY_LAG_MS_MAX: i64 = 60 * 60 * 1000;
 
 /// The facts of a manifest that the stored bytes do not show.
 #[derive(Clone, Debug)]
@@ -35,6 +40,19 @@ pub(crate) struct Manifest {
     /// Whether a salvage has left out data that it could not read.
     pub(crate) is_lossy: bool,
     pub(crate) provenance: Provenance,
+}
+
+/// The warnings that a manifest has for its snapshot. The fields are those of [`Manifest`].
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Marks {
+    pub(crate) may_be_stale: bool,
+    pub(crate) is_lossy: bool,
+}
+
+impl Marks {
+    fn of(manifest: &Value) -> Self {
+        Self { may_be_stale: manifest[WITHOUT_QUORUM] == true, is_lossy: manifest[LOSSY] == true }
+    }
 }
 
 /// The keys of a manifest that tell where and when its snapshot was saved. Releases up to 0.3 write none of them.
@@ -109,33 +127,21 @@ impl Manifest {
     pub(crate) fn supersedes(&self, snapshot: &Path) -> bool {
         let Some(former) = read_beside(snapshot) else { return false };
         let is_older = former["revision"].as_i64().is_some_and(|it| it <= self.summary.revision);
-        // Another program may have replaced the file, and left the manifest.
-        let describes_file = || digest_of(snapshot).is_ok_and(|it| former["sha256"] == hex(&it));
-        former[WITHOUT_QUORUM] == true && is_older && describes_file()
+        former[WITHOUT_QUORUM] == true && is_older && describes(&former, snapshot)
     }
 }
 
 impl Location {
-    /// Whether the manifest of this snapshot says that no quorum has confirmed it.
+    /// Returns the marks of this snapshot, whose stored bytes are in the file `stored`.
     ///
-    /// A restore needs no manifest, and its credentials may forbid the request. So any failure gives `false`.
-    pub(crate) async fn is_marked_stale(&self) -> bool {
-        self.optional_manifest().await.is_some_and(|manifest| manifest[WITHOUT_QUORUM] == true)
-    }
-
-    /// Whether the manifest says that this snapshot, which has `summary`, comes from a salvage that has lost data.
-    pub(crate) async fn is_marked_lossy(&self, summary: &Summary) -> bool {
-        let Some(manifest) = self.optional_manifest().await else { return false };
-        // Another program may have replaced the snapshot, and left the manifest.
-        let describes_snapshot = || match self {
-            Self::File(path) => {
-                digest_of(path).is_ok_and(|digest| manifest["sha256"] == hex(&digest))
-            }
-            Self::Object(_) => {
-                manifest["revision"] == summary.revision && manifest["keys"] == summary.keys
-            }
-        };
-        manifest[LOSSY] == true && describes_snapshot()
+    /// A restore needs no manifest, and its credentials may forbid the request. So any failure gives no marks.
+    pub(crate) async fn marks(&self, stored: &Path) -> Marks {
+        let Some(manifest) = self.optional_manifest().await else { return Marks::default() };
+        let marks = Marks::of(&manifest);
+        if marks != Marks::default() && describes(&manifest, stored) {
+            return marks;
+        }
+        Marks::default()
     }
 
     async fn optional_manifest(&self) -> Option<Value> {
@@ -151,6 +157,38 @@ impl Location {
         let bytes = folder.get(&format!("{name}{SUFFIX}"), 0, MANIFEST_BYTES_MAX).await.ok()??;
         serde_json::from_slice(&bytes).ok()
     }
+}
+
+impl Folder {
+    /// Returns whether a listed snapshot is proven to be another file than its manifest describes.
+    ///
+    /// The proof reads the whole snapshot. So it is sought only for a snapshot that was written after its manifest.
+    pub(crate) async fn has_replaced(
+        &self,
+        snapshot: &FileEntry,
+        manifest: &FileEntry,
+        content: &[u8],
+    ) -> bool {
+        let Ok(content) = serde_json::from_slice::<Value>(content) else { return false };
+        let is_suspect =
+            self.is_written_later(&snapshot.name, &manifest.name).unwrap_or_else(|| {
+                let is_marked = Marks::of(&content) != Marks::default();
+                let lag_ms = snapshot.modified_ms.saturating_sub(manifest.modified_ms);
+                lag_ms > COPY_LAG_MS_MAX || is_marked && lag_ms >= 0
+            });
+        if !is_suspect {
+            return false;
+        }
+        // An unreadable snapshot proves nothing, and no restore can take it.
+        let Ok(stored) = self.fetch(&snapshot.name, &mut |_, _| {}).await else { return false };
+        let expected = content["sha256"].as_str();
+        expected.zip(digest_of(stored.path()).ok()).is_some_and(|(own, found)| own != hex(&found))
+    }
+}
+
+/// Returns whether a manifest belongs to a file. Another program may have replaced the file, and left the manifest.
+fn describes(manifest: &Value, file: &Path) -> bool {
+    digest_of(file).is_ok_and(|digest| manifest["sha256"] == hex(&digest))
 }
 
 /// Removes the manifest of a file. Leaves any other file of that name, such as a `--result`.

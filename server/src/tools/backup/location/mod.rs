@@ -26,7 +26,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 pub(crate) use file::LocalFile;
 use file::sync_folder;
 pub(crate) use folder::{Entries, FileEntry, Folder};
-pub(crate) use manifest::{Manifest, Provenance};
+pub(crate) use manifest::{Manifest, Marks, Provenance};
 
 /// Takes the bytes transferred so far, and the size of the snapshot.
 pub(crate) type Progress = dyn FnMut(u64, u64);
@@ -192,6 +192,12 @@ impl Location {
         let reason =
             format!("remove the bucket's name from the endpoint, or permit listings ({cause})");
         Err(LocationError::Object { action: "list", url: self.to_string(), reason })
+    }
+
+    /// Fails if the caller lacks the right to delete this snapshot. See [`Folder::check_deletable`].
+    pub(crate) async fn check_deletable(&self) -> Result<(), LocationError> {
+        let Some((folder, name)) = self.split() else { return Ok(()) };
+        Folder::open_target(&folder)?.check_deletable(&[&name]).await
     }
 
     pub(crate) async fn delete(&self) -> Result<(), LocationError> {

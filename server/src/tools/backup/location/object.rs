@@ -90,7 +90,7 @@ pub(super) async fn delete(url: &str) -> Result<(), LocationError> {
     let mut paths = vec![object.path.clone(), object.manifest_path(), escaped];
     paths.dedup();
     for path in &paths {
-        let deleted = existing(object.store.delete(path).await);
+        let deleted = object.delete(path).await;
         deleted.map_err(|cause| object.error("delete", url, &cause, ""))?;
     }
     Ok(())
@@ -306,6 +306,18 @@ impl Object {
             Err(cause) if !self.holds(&path, text.len() as u64, sha256.as_ref()).await => {
                 Err(cause)
             }
+            _ => Ok(()),
+        }
+    }
+
+    /// Deletes an object. A missing object is no error, but a missing bucket is.
+    async fn delete(&self, path: &ObjectPath) -> object_store::Result<()> {
+        if existing(self.store.delete(path).await)?.is_some() {
+            return Ok(());
+        }
+        // Azure deletes in batches, whose results lack the error code. The response to a read has that code.
+        match self.store.get(path).await {
+            Err(cause) if refusal(&cause) == Some(StoreRefusal::NoBucket) => Err(cause),
             _ => Ok(()),
         }
     }
