@@ -93,6 +93,9 @@ impl Merge<'_> {
         if !self.is_worthwhile(group).await? {
             return Ok(());
         }
+        if self.merged.deleted == 0 {
+            self.archive.folder.check_deletable(&["chunks/"]).await?;
+        }
         // Heartbeats add only times. A merge that was interrupted has left the sources of its chunk.
         let mut sources: Vec<ChunkName> = Vec::new();
         for chunk in group.iter().filter(|chunk| chunk.after < chunk.last) {

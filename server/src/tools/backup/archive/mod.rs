@@ -205,6 +205,11 @@ impl Archive {
         self.mark().await
     }
 
+    /// Fails if the caller lacks the right to delete the archive's objects. Reads nothing.
+    pub(crate) async fn check_deletable(&self) -> Result<(), ArchiveError> {
+        Ok(self.folder.check_deletable(&["bases/", "chunks/", "notes/"]).await?)
+    }
+
     /// Writes the marker, unless it exists.
     async fn mark(&self) -> Result<(), ArchiveError> {
         match self.check_writer().await {
