@@ -102,6 +102,19 @@ class Cycle:
         self.snapshot("save", f"{self.target}/f.db", self.endpoints)
         self.snapshot("verify", f"{self.target}/f.db")
 
+    def missing_bucket_fails_a_deletion(self) -> None:
+        self.snapshot("delete", f"{self.target}/absent.db")
+        for flags in ([], [f"--archive={self.store.url}-typo/archive"]):
+            refusal = self.snapshot("delete", f"{self.store.url}-typo/a.db", *flags, code=1)
+            require("does not exist" in refusal, refusal)
+
+    def denied_deletion_fails_at_once(self) -> None:
+        variables = self.variables | servers.credentials_without_delete(self.store)
+        before = servers.s3_request(self.store, "GET", "?list-type=2")
+        refusal = run([self.binary, "snapshot", "delete", f"{self.target}/b.db", "--archive", self.archive], variables, 1)
+        require("may not delete" in refusal, refusal)
+        require(servers.s3_request(self.store, "GET", "?list-type=2") == before, "the refused deletion has left objects")
+
     def emptied_archive_is_ignored(self) -> None:
         names = re.findall("<Key>(shop/archive/.*?)</Key>", servers.s3_request(self.store, "GET", "?list-type=2"))
         for name in names:
@@ -125,6 +138,9 @@ def passes(binary: str, name: str) -> bool:
         with Sandbox(DEADLINE_S) as sandbox:
             cycle = Cycle(binary, sandbox, STORES[name](sandbox))
             cycle.all_commands()
+            cycle.missing_bucket_fails_a_deletion()
+            if name == "minio":
+                cycle.denied_deletion_fails_at_once()
             if name == "azurite":
                 cycle.offline_blob_names_its_remedy()
             else:

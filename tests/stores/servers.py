@@ -6,6 +6,7 @@ import hashlib
 import hmac
 import json
 import os
+import re
 import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -64,6 +65,16 @@ def azure_put(store: Store, path: str, parameter: str, headers: dict[str, str]) 
     signature = base64.b64encode(hmac.digest(base64.b64decode(SECRET), "\n".join(signed).encode(), "sha256"))
     url = f"{store.variables['AZURE_STORAGE_ENDPOINT']}/{BUCKET}{path}?{parameter}"
     return curl("PUT", url, headers | {"authorization": f"SharedKey {USER}:{signature.decode()}"})
+
+
+def credentials_without_delete(store: Store) -> dict[str, str]:
+    """Asks MinIO for temporary credentials with all permissions of the manual, except for `s3:DeleteObject`."""
+    actions = [f"s3:{action}" for action in ("GetObject", "ListBucket", "PutObject", "AbortMultipartUpload")]
+    policy = {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": actions, "Resource": ["arn:aws:s3:::*"]}]}
+    flags = ["--aws-sigv4", "aws:amz:us-east-1:sts", "-u", f"{USER}:{SECRET}", "-d", "Action=AssumeRole&Version=2011-06-15"]
+    response = curl("POST", f"{store.variables['AWS_ENDPOINT_URL']}/", {}, *flags, "--data-urlencode", f"Policy={json.dumps(policy)}")
+    elements = {"AWS_ACCESS_KEY_ID": "AccessKeyId", "AWS_SECRET_ACCESS_KEY": "SecretAccessKey", "AWS_SESSION_TOKEN": "SessionToken"}
+    return {name: re.findall(f"<{element}>(.*?)<", response)[0] for name, element in elements.items()}
 
 
 def create_s3_bucket(port: int) -> Store:

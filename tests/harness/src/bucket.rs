@@ -21,6 +21,8 @@ pub struct Habits {
     pub unreadable: BTreeSet<String>,
     pub unwritable: BTreeSet<String>,
     pub undeletable: BTreeSet<String>,
+    /// A policy denies each delete under this prefix. Unlike a lock, it also covers names without an object.
+    pub protected_prefix: Option<String>,
     /// The next writes of whole objects succeed, but this many get a 502.
     pub lost_responses: usize,
     /// Another client stores each of these objects just before an upload to its name completes.
@@ -48,6 +50,7 @@ pub struct Bucket {
     pub is_write_once: AtomicBool,
     pub refused_overwrites: AtomicU64,
     pub requests: AtomicU64,
+    pub downloads: AtomicU64,
     pub objects: Mutex<Objects>,
     pub habits: Mutex<Habits>,
     /// The parts of unfinished uploads, by name and number.
@@ -161,7 +164,10 @@ impl Bucket {
             ("GET", _) if habits.offline.contains(&name) => {
                 return error(403, "InvalidObjectState");
             }
-            ("GET" | "HEAD", _) => return (200, objects[&name].clone()),
+            ("GET" | "HEAD", _) => {
+                self.downloads.fetch_add(u64::from(method == "GET"), Ordering::SeqCst);
+                return (200, objects[&name].clone());
+            }
             ("PUT" | "POST", _) if habits.unwritable.contains(&name) => {
                 return error(403, "AccessDenied");
             }
@@ -176,8 +182,8 @@ impl Bucket {
             ("PUT", None) => drop(objects.insert(name, body.into())),
             ("POST", _) if query.contains_key("uploads") => response += "<UploadId>1</UploadId>",
             ("POST", _) if query.contains_key("delete") => {
-                let is_locked = |key: &str| is_write_once || habits.undeletable.contains(key);
-                response = delete(&mut objects, &String::from_utf8_lossy(&body), is_locked);
+                let request = String::from_utf8_lossy(&body);
+                response = delete(&mut objects, &request, &habits, is_write_once);
             }
             ("POST", _) => {
                 let own = parts.extract_if(.., |(of, _), _| *of == name).map(|(_, part)| part);
@@ -230,11 +236,16 @@ impl Bucket {
 }
 
 /// Serves `DeleteObjects`, which has a result for each name.
-fn delete(objects: &mut Objects, request: &str, is_locked: impl Fn(&str) -> bool) -> String {
+fn delete(objects: &mut Objects, request: &str, habits: &Habits, is_write_once: bool) -> String {
     let mut response = String::new();
     for key in request.split("<Key>").skip(1) {
         let key = key.split('<').next().unwrap_or_default();
-        if is_locked(key) && objects.contains_key(key) {
+        let is_locked = is_write_once || habits.undeletable.contains(key);
+        if habits.protected_prefix.as_ref().is_some_and(|prefix| key.starts_with(prefix)) {
+            response += &format!(
+                "<Error><Key>{key}</Key><Code>AccessDenied</Code><Message>denied</Message></Error>"
+            );
+        } else if is_locked && objects.contains_key(key) {
             let cause = "<Code>AccessDenied</Code><Message>the object is locked</Message>";
             response += &format!("<Error><Key>{key}</Key>{cause}</Error>");
         } else {

@@ -326,3 +326,48 @@ fn offline_oldest_snapshot_blocks_nothing() -> Outcome {
     assert_eq!(site.replace(&["restore", "s3://bucket/archive"])?, "abcd");
     Ok(())
 }
+
+#[test]
+fn denied_deletion_downloads_and_leaves_nothing() -> Outcome {
+    let site = Site::start()?;
+    let archive = format!("--archive={}", site.fixture.archive);
+    let archiver = site.fixture.followed()?;
+    for key in ["a", "b", "c"] {
+        site.fixture.put_archived(key)?;
+        succeed(site.save(&format!("{key}.db")).arg(&archive))?;
+    }
+    site.fixture.put_archived("d")?;
+    archiver.stop()?;
+    let before = site.bucket.objects.lock().clone();
+    let delete = || site.fixture.command(&["delete", "s3://bucket/a.db", &archive]);
+    for prefix in ["", "a.db", "archive/", "archive/chunks/"] {
+        site.bucket.habits.lock().protected_prefix = Some(prefix.to_owned());
+        site.bucket.downloads.store(0, Ordering::SeqCst);
+        assert_fails(&mut delete(), &["may not delete", "AccessDenied"])?;
+        assert_eq!(site.report()?.fault, Some(Fault::Denied));
+        assert_eq!(site.bucket.downloads.load(Ordering::SeqCst), 0, "{prefix}");
+    }
+    let merge = ["merge", &site.fixture.archive, "--older-than=0s"];
+    assert_fails(&mut site.fixture.command(&merge), &["may not delete"])?;
+    assert!(*site.bucket.objects.lock() == before);
+
+    site.bucket.habits.lock().protected_prefix = None;
+    succeed(&mut delete())?;
+    assert!(site.names("a.db").is_empty() && site.bucket.downloads.load(Ordering::SeqCst) > 0);
+    Ok(())
+}
+
+#[test]
+fn deletion_in_a_missing_place_fails() -> Outcome {
+    let site = Site::start()?;
+    for (place, fault) in
+        [("s3://typo", Fault::MissingTarget), ("unmounted", Fault::MissingSnapshot)]
+    {
+        let words = ["delete", &format!("{place}/a.db"), &format!("--archive={place}/archive")];
+        for words in [&words[..2], &words[..]] {
+            assert_fails(&mut site.fixture.command(words), &[place])?;
+            assert_eq!(site.report()?.fault, Some(fault));
+        }
+    }
+    Ok(())
+}

@@ -1,6 +1,7 @@
 //! The commands `status`, `verify`, `restore`, `merge` and `delete` on an archive.
 
 use std::io::ErrorKind;
+use std::path::Path;
 use std::sync::Arc;
 
 use clap::{Arg, ArgMatches};
@@ -246,6 +247,11 @@ pub(super) async fn delete(
 ) -> Result<(), CommandError> {
     let failed = || failed("delete from", archive);
     let relative = archive.relative(snapshot).map_err(failed())?;
+
+    // The proof downloads snapshots and stores notes, which is all in vain without the right to delete.
+    snapshot.check_deletable().await?;
+    archive.check_deletable().await.map_err(failed())?;
+
     let expiry = archive.expire(&relative, random()).await.map_err(failed())?;
     for (position, text) in expiry.warnings.iter().enumerate() {
         warn(text);
@@ -259,7 +265,15 @@ pub(super) async fn delete(
         warn(&format!("no history expires, because {snapshot} does not exist; check its name"));
     }
     match snapshot.delete().await {
-        Err(LocationError::File { error, .. }) if error.kind() == ErrorKind::NotFound => {}
+        Err(LocationError::File { error, path, .. }) if error.kind() == ErrorKind::NotFound => {
+            // An unmounted volume has neither the snapshot's directory nor the archive.
+            let has_directory = std::path::absolute(&path)
+                .is_ok_and(|path| path.parent().is_some_and(Path::is_dir));
+            if !has_directory && !archive.is_present().await.unwrap_or(false) {
+                let error = LocationError::File { action: "delete", path, error };
+                return Err(CommandError::Snapshot(error));
+            }
+        }
         deleted => deleted?,
     }
     let deleted = archive.delete(&expiry).await.map_err(failed())?;
