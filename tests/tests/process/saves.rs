@@ -320,6 +320,47 @@ fn conversion_keeps_the_mark_of_its_source() -> Outcome {
 }
 
 #[test]
+fn manifest_counts_only_for_its_own_file() -> Outcome {
+    let mut server = Server::start(&quorate())?;
+    let directory = tempfile::tempdir()?;
+    let bucket = Bucket::start()?;
+    let snapshot = |line: &str| {
+        run(command(directory.path(), &format!("snapshot {line}")).envs(bucket.variables()), 0)
+    };
+    let client = Client::open(&server.url())?;
+    client.put("a", "1")?;
+    snapshot(&format!("save good.db --endpoints={}", server.url()))?;
+    client.put("a", "2")?;
+    server.terminate()?;
+    let good = std::fs::read(directory.path().join("good.db"))?;
+
+    // Each command must warn of the original, and take the copy for a good snapshot.
+    let check = |target: &str, name: &str, warns: bool| -> Outcome {
+        for line in [
+            format!("restore {target}/1.db --data-dir={name}"),
+            format!("convert {target}/1.db {name}.db --etcd-version=3.6"),
+            format!("restore {name}.db --data-dir={name}-converted"),
+        ] {
+            let text = snapshot(&line)?;
+            assert_eq!(text.contains("without a quorum"), warns, "{line}: {text}");
+        }
+        let listing = snapshot(&format!("list {target}"))?;
+        assert_eq!(listing.contains("describes another file"), !warns, "{listing}");
+        Ok(())
+    };
+    for (target, name) in [("saved", "file"), ("s3://bucket", "object")] {
+        snapshot(&format!("save {target}/1.db --data-dir={}", server.data_dir().display()))?;
+        check(target, name, true)?;
+    }
+    let file = directory.path().join("saved/1.db");
+    assert_eq!(file.metadata()?.len(), good.len() as u64, "the size would reveal the copy");
+    std::fs::write(file, &good)?;
+    bucket.objects.lock().insert("1.db".to_owned(), good.into());
+    check("saved", "copied-file", false)?;
+    check("s3://bucket", "copied-object", false)
+}
+
+#[test]
 fn delete_removes_only_its_own_manifest() -> Outcome {
     let (mut server, _) = large_server()?;
     server.terminate()?;

@@ -321,6 +321,10 @@ fn unknown_or_corrupt_backup_stops_the_start() -> Outcome {
     it.put_saved("a", "t/1.db")?;
     it.put_saved("b", "t/2.db")?;
     corrupt(&it.path("t/2.db"))?;
+    assert_eq!(it.refused(&["resume", "t"], "describes another file")?.candidates, ["1.db"]);
+
+    // A failing disk changes no time, so only the restore finds the defect.
+    std::fs::write(it.path("t/2.db.json"), std::fs::read(it.path("t/2.db.json"))?)?;
     assert_eq!(it.refused(&["resume", "t"], "t/2.db")?.candidates, ["2.db", "1.db"]);
 
     // A release leaves no manifest beside a file.

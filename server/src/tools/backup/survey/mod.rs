@@ -14,7 +14,7 @@ mod gaps;
 mod records;
 mod succession;
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::io::ErrorKind;
 
 use bytes::Bytes;
@@ -198,13 +198,15 @@ impl Survey {
         mut files: Vec<FileEntry>,
     ) -> Result<(), LocationError> {
         files.sort_by_cached_key(|file| (file.modified_ms, file.name.clone()));
-        let names: &HashSet<&str> = &files.iter().map(|file| &*file.name).collect();
+        let names: &HashMap<&str, _> = &files.iter().map(|file| (&*file.name, file)).collect();
         let reads = stream::iter(&files).map(|file| async move {
-            let has_manifest = names.contains(&*format!("{}.json", file.name));
+            let manifest = names.get(&*format!("{}.json", file.name)).copied();
             match file.name.strip_suffix(".json").filter(|name| name.ends_with(".db")) {
-                Some(name) if !names.contains(name) => read_lone_manifest(folder, file, name).await,
-                _ if file.name.ends_with(".db") || has_manifest => {
-                    read_snapshot(target, folder, file).await
+                Some(name) if !names.contains_key(name) => {
+                    read_lone_manifest(folder, file, name).await
+                }
+                _ if file.name.ends_with(".db") || manifest.is_some() => {
+                    read_snapshot(target, folder, file, manifest).await
                 }
                 _ => Ok(SnapshotFacts::default()),
             }
@@ -391,6 +393,7 @@ async fn read_snapshot(
     target: &Location,
     folder: &Folder,
     file: &FileEntry,
+    manifest: Option<&FileEntry>,
 ) -> Result<SnapshotFacts, LocationError> {
     let path = format!("{}.json", file.name);
     let listed = Backup::unknown(&file.name, file.modified_ms);
@@ -398,6 +401,11 @@ async fn read_snapshot(
     match read(folder, &path, RECORD_BYTES_MAX).await? {
         Read::Found(bytes) => {
             facts.backup = describe(&listed, Some(file.size_bytes), &bytes);
+            if let Some(manifest) = manifest.filter(|_| facts.backup.is_some())
+                && folder.has_replaced(file, manifest, &bytes).await
+            {
+                facts.backup = None;
+            }
             if facts.backup.is_some() {
                 return Ok(facts);
             }
