@@ -392,3 +392,81 @@ fn compacted_deletion_still_reports_its_volume() -> Outcome {
     let line = format!("undelete --namespace=n --source={file}");
     expect(&it.server, &line, 1, &["skip /registry/persistentvolumes/pv"])
 }
+
+/// Returns a store in which `a` and `b` have owned `data`, until the garbage collector has handled the deletion of `a`.
+fn without_first_owner() -> Result<(Store, i64)> {
+    let it = Store::with("a.io/dbs/n/a a.io/dbs/n/b configmaps/n/data<Db/a<Db/b")?;
+    it.put(LEASE, json!({"spec": {"holderIdentity": "first"}}))?;
+    let since = it.play("")?;
+    it.play("-a.io/dbs/n/a configmaps/n/data<Db/b")?;
+    Ok((it, since))
+}
+
+#[test]
+fn removed_owner_reference_is_named_after_restart() -> Outcome {
+    for (rest, selection) in
+        [("", "/registry/a.io/dbs/n/a"), ("-a.io/dbs/n/b -configmaps/n/data", "--namespace=n")]
+    {
+        let (it, since) = without_first_owner()?;
+        it.play(rest)?;
+        let line = format!("undelete {selection} --since={since}");
+        it.run(&line, 1, &["restart kube-controller-manager", "nothing was written"])?;
+        it.put(LEASE, json!({"spec": {"holderIdentity": "second"}}))?;
+        let patch = "  kubectl patch configmaps/data --namespace=n --type=json";
+        it.run(&line, 1, &[patch, r#""uid":"a""#, "other owners: /registry/configmaps/n/data"])?;
+        ensure!(it.names()? == "a b data kube-controller-manager n");
+        it.play("configmaps/n/data<Db/b<Db/a")?;
+        it.run(&line, 0, &["0 restored"])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn owner_that_stays_deleted_needs_no_reference() -> Outcome {
+    let (it, _) = without_first_owner()?;
+    let since = it.play("")?;
+    it.play("-a.io/dbs/n/b -configmaps/n/data")?;
+    it.run(&format!("undelete --namespace=n --since={since}"), 0, &["2 restored"]).map(drop)
+}
+
+#[test]
+fn revert_of_an_owner_needs_shared_dependents() -> Outcome {
+    let (it, since) = without_first_owner()?;
+    let line = format!("revert --to-revision={} /registry/a.io/dbs/n/a", since - 1);
+    it.run(&line, 1, &["/registry/configmaps/n/data has lost its reference"])?;
+    let line = format!("{line} /registry/configmaps/n/data");
+    it.run(&line, 1, &["restart kube-controller-manager"])?;
+    it.put(LEASE, json!({"spec": {"holderIdentity": "second"}}))?;
+    it.run(&line, 0, &["2 reverted"]).map(drop)
+}
+
+#[test]
+fn keys_under_other_prefixes_are_named() -> Outcome {
+    let it = Store::with("secrets/n/a")?;
+    let metadata = json!({"namespace": "n", "name": "web", "uid": "web"});
+    let route = json!({"apiVersion": "route.openshift.io/v1", "metadata": metadata}).to_string();
+    let lost = [
+        ("/openshift.io/routes/n/web", route.as_str()),
+        ("/calico/resources/v3/projectcalico.org/networkpolicies/n/deny", "{}"),
+        ("/registry/sample/wardle.example.com/flunders/n/one", "k8s:enc:aescbc:v1:key:x"),
+    ];
+    let unrelated = ["/openshift.io/routes/m/web", "/tenant/secrets/n/a"];
+    it.client.put("/tenant/namespaces/default", "")?;
+    lost.iter().try_for_each(|(key, value)| it.client.put(key, (*value).to_owned()).map(drop))?;
+    unrelated.iter().try_for_each(|key| it.client.put(key, "").map(drop))?;
+    let since = it.play("namespaces/n! -secrets/n/a")? - 3;
+    lost.iter().map(|(key, _)| key).chain(&unrelated).try_for_each(|key| it.client.delete(key))?;
+    it.play("-namespaces/n")?;
+
+    let texts = ["after the plan: 3 keys", lost[0].0, lost[1].0, lost[2].0];
+    let window = format!("--namespace=n --since={since}");
+    for flags in ["--namespace=n", "/registry/namespaces/n", &window] {
+        expect(&it.server, &format!("undelete {flags}"), 1, &texts)?;
+    }
+    it.follow(&it.run("undelete --namespace=n", 1, &["2 restored"])?, "undelete")?;
+    it.run("undelete --namespace=n", 0, &["after the plan: 0 keys"])?;
+    let stored = contents(&it.server, 0)?;
+    ensure!(lost.iter().all(|(key, _)| stored.contains_key(key.as_bytes())));
+    ensure!(!unrelated.iter().any(|key| stored.contains_key(key.as_bytes())));
+    Ok(())
+}

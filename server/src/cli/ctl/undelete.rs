@@ -156,7 +156,8 @@ fn line<'a>(change: &'a Change, obstacle: Option<&'a Obstacle>) -> Line<'a> {
 
 /// Counts the keys that are still missing, and prints the next steps. Fails unless the accident is undone.
 fn conclude(found: &Undelete, totals: &Totals, advisor: &mut Advisor<'_>) -> Result<(), Failure> {
-    let missing = counted(totals.failed + found.missing.len() as u64, "key", "keys");
+    let lacking = Vec::from_iter(found.missing.iter().chain(&found.missing_outside));
+    let missing = counted(totals.failed + lacking.len() as u64, "key", "keys");
     let unknown = if found.is_cut_off { ", and perhaps others" } else { "" };
     say(&format!("Still missing from this accident after the plan: {missing}{unknown}."));
     if totals.failed > 0 {
@@ -173,8 +174,14 @@ fn conclude(found: &Undelete, totals: &Totals, advisor: &mut Advisor<'_>) -> Res
     } else if totals.planned + totals.present == 0 {
         reasons.push("no key of this deletion can come back".to_owned());
     }
-    if !found.missing.is_empty() {
-        reasons.push(format!("the plan lacks {}", names(&found.missing)));
+    if !lacking.is_empty() {
+        reasons.push(format!("the plan lacks {}", names(lacking)));
+    }
+    if !found.unreferenced.is_empty() {
+        reasons.push(format!(
+            "these objects lack a reference to a restored owner, and would be deleted with their other owners: {}",
+            names(&found.unreferenced)
+        ));
     }
     reasons.extend(totals.lost_claims.clone());
     if found.is_cut_off {

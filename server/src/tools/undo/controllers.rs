@@ -1,6 +1,6 @@
 //! Reads from the store how the controllers of Kubernetes will treat an undo, and how they have treated it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +9,7 @@ use super::cluster::{get, if_permitted};
 use super::kubernetes::rules::{Objects, by_uid};
 use super::kubernetes::{Details, Object, routine};
 use super::plan::Plan;
+use super::references::MissingReference;
 use super::source::Source;
 use super::{Cluster, Selection, UndoError};
 use crate::text;
@@ -21,13 +22,15 @@ pub(crate) const WATCH_TIME: Duration = Duration::from_secs(5);
 /// Returns the reason to refuse a plan whose owners the garbage collector may remember as absent.
 ///
 /// The collector starts when its process wins the Lease, and each process has a name of its own. So a new holder after
-/// the last delete has never seen the objects. No clock is involved.
+/// the last delete, and after the last removal of an owner reference, has never missed an owner. No clock is involved.
 pub(super) async fn stale_collector(
     cluster: Cluster<'_>,
     plan: &Plan,
+    references: &[MissingReference],
 ) -> Result<Option<String>, UndoError> {
-    let Some(key) = plan.exposed.first() else { return Ok(None) };
-    let path = &plan.objects[key].path;
+    let planned = plan.exposed.first().map(|key| (key, &plan.objects[key].path));
+    let patched = references.first().map(|missing| (&missing.key, &missing.dependent.path));
+    let Some((key, path)) = planned.or(patched) else { return Ok(None) };
     let lease = path.key_of("leases", "kube-system", "kube-controller-manager");
     let has_lease = get(cluster.client, &lease).await?.is_some();
     if !has_lease && get(cluster.client, &path.default_namespace_key()).await?.is_none() {
@@ -40,11 +43,17 @@ pub(super) async fn stale_collector(
         .clone()
         .flat_map(|(_, it)| &it.owners)
         .filter_map(|it| uids.get(it.uid.as_str()).copied());
-    let keys = owned.map(|(key, _)| key).chain(owners).chain([&lease]).cloned().collect();
+    let mut keys: BTreeSet<Bytes> = owned.map(|(key, _)| key).chain(owners).cloned().collect();
+    keys.extend(plan.returned_owners.iter().chain([&lease]).cloned());
+    keys.extend(references.iter().flat_map(|missing| [&missing.key, &missing.owner_key]).cloned());
+    let mut owner_counts = BTreeMap::new();
     let mut last_holder = None;
     let mut has_restarted = false;
     let mut take = |event: Event| {
         let object = event.version.and_then(|it| Object::read(&path.root, &it.key, &it.value));
+        let owners = object.as_ref().map_or(0, |object| object.owners.len());
+        let former = owner_counts.insert(Bytes::copy_from_slice(&event.key), owners);
+        has_restarted &= former.is_none_or(|former| former <= owners);
         match object.map(|object| object.details) {
             Some(Details::Lease { holder }) if event.key == lease => {
                 has_restarted |= last_holder.replace(holder.clone()).is_some_and(|it| it != holder);

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use super::cluster::{Leases, get, if_permitted};
 use super::kubernetes::hazards::Encodings;
 use super::kubernetes::rules::{Objects, by_uid};
-use super::kubernetes::{ADDRESSES, Details, Object, SERVICES};
+use super::kubernetes::{ADDRESSES, Details, Object, Path, SERVICES};
 use super::plan::{Facts, objects_in};
-use super::{Cluster, Selection, UndoError, remember};
+use super::{Cluster, DENIED, Selection, UndoError, remember};
 use crate::logic::mvcc::stored::KeyValue;
 use crate::tools::client::CallError;
 
@@ -23,7 +23,7 @@ pub(super) async fn complete(cluster: Cluster<'_>, facts: &mut Facts) -> Result<
     }
 
     let objects = objects_in(&facts.root, &facts.wanted);
-    for key in referred_keys(cluster, &objects).await? {
+    for key in referred_keys(cluster, &facts.root, &objects).await? {
         if !facts.wanted.contains_key(&key)
             && let Some(version) = get(cluster.client, &key).await?
         {
@@ -105,8 +105,11 @@ async fn sample(
 }
 
 /// Returns the keys of namespaces, CRDs and volumes, and the keys at which owners may lie.
+///
+/// An object of an aggregated API server lies under another root, but its owner may lie under `root`.
 pub(super) async fn referred_keys(
     cluster: Cluster<'_>,
+    root: &str,
     objects: &Objects,
 ) -> Result<BTreeSet<Bytes>, CallError> {
     let uids = by_uid(objects);
@@ -121,11 +124,19 @@ pub(super) async fn referred_keys(
             _ => None,
         });
         for owner in owners.iter().filter(|owner| !uids.contains_key(owner.uid.as_str())) {
-            if !resources.contains_key(&path.root) {
-                resources.insert(&path.root, cluster.resources(&path.root, 0).await?);
-            }
-            for resource in resources[&path.root].iter().filter(|it| owner.may_be_in(it)) {
-                keys.extend(["", &path.namespace].map(|it| path.key_of(resource, it, &owner.name)));
+            for root in BTreeSet::from([path.root.as_str(), root]) {
+                if !resources.contains_key(root) {
+                    let found = match cluster.resources(root, 0).await {
+                        Err(error) if root != path.root && error.is_caused_by(DENIED) => Vec::new(),
+                        found => found?,
+                    };
+                    resources.insert(root, found);
+                }
+                let base = Path { root: root.to_owned(), ..path.clone() };
+                for resource in resources[root].iter().filter(|it| owner.may_be_in(it)) {
+                    let key = |namespace| base.key_of(resource, namespace, &owner.name);
+                    keys.extend(["", path.namespace.as_str()].map(key));
+                }
             }
         }
     }

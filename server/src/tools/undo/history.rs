@@ -24,7 +24,7 @@ use crate::tools::backup::archive::Event;
 pub(super) struct History<'a, 'b>(pub(super) &'a [&'a Source<'b>]);
 
 /// The revisions that a history has.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Coverage {
     /// The revision of the first state.
     pub(super) oldest: i64,

@@ -17,7 +17,7 @@ use bytes::Bytes;
 
 use super::deletion::{Moment, is_lock};
 use super::history::Coverage;
-use super::kubernetes::{Details, Object, helm, routine};
+use super::kubernetes::{Details, Object, Owner, helm, routine};
 use crate::logic::mvcc::stored::{KeyValue, Numbers};
 use crate::tools::backup::archive::Event;
 
@@ -67,6 +67,13 @@ impl Loss {
     }
 }
 
+/// An owner reference that a dependent has lost while the owner was gone.
+pub(super) struct RemovedReference {
+    pub(super) dependent: Bytes,
+    pub(super) owner_key: Bytes,
+    pub(super) owner: Owner,
+}
+
 /// The last good version of a key that exists.
 struct Entry {
     object: Option<Box<Object>>,
@@ -85,6 +92,8 @@ pub(super) struct Ledger {
     /// In the order in which they began.
     pub(super) losses: Vec<Loss>,
     pub(super) coverage: Coverage,
+    /// By the UID of the dependent.
+    pub(super) removed_references: BTreeMap<String, Vec<RemovedReference>>,
     /// For each namespace, the revisions at which a client has created an object.
     creations: BTreeMap<String, Vec<i64>>,
     live: BTreeMap<Bytes, Entry>,
@@ -233,7 +242,12 @@ impl Ledger {
             keys.iter().flatten().filter_map(|key| self.by_key.get(key).copied()).collect();
         let owners: Option<Vec<usize>> =
             object.owners.iter().map(|owner| self.by_uid.get(&owner.uid).copied()).collect();
-        causes.extend(owners.unwrap_or_default());
+        if let Some(owners) = owners.filter(|owners| !owners.is_empty()) {
+            // The object would have survived if any former owner had.
+            let removed = self.removed_references.get(&object.uid).into_iter().flatten();
+            causes.extend(owners);
+            causes.extend(removed.filter_map(|removed| self.by_uid.get(&removed.owner.uid)));
+        }
         if let Details::Volume { claim, is_retained: false, .. } = &object.details {
             causes.extend(self.by_uid.get(&claim.uid));
         }
@@ -241,6 +255,9 @@ impl Ledger {
     }
 
     fn put(&mut self, version: &KeyValue, object: Option<Object>) {
+        if let Some(object) = &object {
+            self.track_references(&version.key, object);
+        }
         let revision = self.moment.unwrap_or_default().revision;
         let is_doomed = object.as_ref().is_some_and(|it| !self.causes_of(it).is_empty());
         let mut is_late = false;
@@ -263,6 +280,25 @@ impl Ledger {
             _ => {}
         }
         self.live.insert(version.key.clone(), Entry { is_late, ..Entry::new(version, object) });
+    }
+
+    /// Notes the references to lost owners that a new version lacks. Forgets the references that are back.
+    fn track_references(&mut self, key: &Bytes, object: &Object) {
+        let mut removed = self.removed_references.remove(&object.uid).unwrap_or_default();
+        let former = self.live.get(key).and_then(|entry| entry.object.as_deref());
+        let former = former.filter(|former| former.uid == object.uid);
+        for owner in former.iter().flat_map(|former| &former.owners) {
+            let is_known = removed.iter().any(|known| known.owner.uid == owner.uid);
+            if let Some(loss) = self.by_uid.get(&owner.uid).filter(|_| !is_known) {
+                let owner_key = self.losses[*loss].key.clone();
+                let owner = owner.clone();
+                removed.push(RemovedReference { dependent: key.clone(), owner_key, owner });
+            }
+        }
+        removed.retain(|removed| !object.is_owned_by(&removed.owner.uid));
+        if !removed.is_empty() {
+            self.removed_references.insert(object.uid.clone(), removed);
+        }
     }
 
     /// Whether a client has created an object in the namespace of a loss, between that loss and a revision.

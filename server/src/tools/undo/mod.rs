@@ -7,6 +7,7 @@
 //! undelete, revert   the two commands, from a selection to a plan
 //! window, guess      choose the deletions for an undelete: by the user's bounds, or by pauses
 //! survey             counts the keys that are still missing
+//! references         finds the owner references that the garbage collector has removed
 //! replacement        checks the Kubernetes objects that a revert changes
 //! source, cluster    read old and current versions; `history` joins several sources
 //! facts              gathers all that a plan depends on
@@ -14,6 +15,7 @@
 //! write              writes a plan
 //! ---- no I/O below ----
 //! ledger, accident   list all losses in a history, and choose those of one mistake
+//! outside            finds the losses of that mistake under other prefixes
 //! deletion           chooses one deletion from a history
 //! plan               turns facts into transactions, skipped keys and warnings
 //! advice             the commands that a user runs next
@@ -36,7 +38,9 @@ mod guess;
 mod history;
 mod kubernetes;
 mod ledger;
+mod outside;
 mod plan;
+mod references;
 mod replacement;
 mod revert;
 mod selection;

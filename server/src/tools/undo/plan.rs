@@ -171,6 +171,8 @@ pub(crate) struct Plan {
     pub(crate) unfinished: BTreeSet<Bytes>,
     /// The objects that the garbage collector may delete again, unless it has restarted.
     pub(super) exposed: Vec<Bytes>,
+    /// The owners of the exposed objects that are back already.
+    pub(super) returned_owners: Vec<Bytes>,
 }
 
 impl Plan {
@@ -249,12 +251,22 @@ pub(super) fn plan(facts: &Facts) -> Plan {
         .filter(|(_, it)| surroundings.lacks_volume(it, &planned))
         .map(|(key, _)| key.clone())
         .collect();
+    plan.objects = planned;
+    find_exposed(&mut plan, facts, &existing);
+    plan
+}
+
+fn find_exposed(plan: &mut Plan, facts: &Facts, existing: &Objects) {
     let has_returned = |owner: &Bytes, dependent: &Bytes| {
-        current[owner].numbers.create_revision > wanted[dependent].numbers.mod_revision
+        facts.current[owner].numbers.create_revision > facts.wanted[dependent].numbers.mod_revision
     };
-    plan.exposed =
-        exposed_to_collector(&planned, &existing, has_returned).into_iter().cloned().collect();
-    Plan { objects: planned, ..plan }
+    let live = rules::by_uid(existing);
+    for key in exposed_to_collector(&plan.objects, existing, has_returned) {
+        let owners = plan.objects[key].owners.iter();
+        let owners = owners.filter_map(|owner| live.get(owner.uid.as_str()).copied());
+        plan.returned_owners.extend(owners.filter(|owner| has_returned(owner, key)).cloned());
+        plan.exposed.push(key.clone());
+    }
 }
 
 /// Returns a plan without transactions, which looks at each key alone.

@@ -12,7 +12,7 @@ use super::kubernetes::rules::{Objects, Surroundings};
 use super::kubernetes::{Details, Object, hazards};
 use super::plan::{Change, Facts, Obstacle, Plan, objects_in, plan, still_terminating};
 use super::source::Source;
-use super::{Cluster, Selection, State, UndoError, facts, remember};
+use super::{Cluster, Selection, State, UndoError, facts, references, remember};
 use crate::logic::mvcc::stored::KeyValue;
 use crate::text;
 
@@ -140,6 +140,7 @@ impl Held {
     pub(super) async fn refusal(
         &self,
         cluster: Cluster<'_>,
+        source: &Source<'_>,
         plan: &Plan,
         selection: &Selection,
         window: RangeInclusive<i64>,
@@ -158,14 +159,21 @@ impl Held {
             &self.after,
             &self.staying(cluster).await?,
         ));
+        let mut created = plan.objects.clone();
+        created.retain(|key, old| self.before.get(key).is_none_or(|live| has_ended(live, old)));
+        let revision = window.start() - 1;
+        reasons.extend(
+            references::abandoned_by_revert(cluster, source, revision, &created, &self.after)
+                .await?,
+        );
         if reasons.is_empty() {
-            let reasons = Vec::from_iter(stale_collector(cluster, plan).await?);
+            let reasons = Vec::from_iter(stale_collector(cluster, plan, &[]).await?);
             let text =
                 "Then repeat the command. After a compaction, give it the snapshot as --source.";
             return Ok(Refusal::of(reasons, vec![Advice::Text(text.to_owned())]));
         }
         let is_lost = |(key, old): (&Bytes, &Object)| {
-            self.before.get(key).is_none_or(|live| live.is_terminating || live.uid != old.uid)
+            self.before.get(key).is_none_or(|live| has_ended(live, old))
         };
         let mut advice = vec![Advice::Text("A revert of fewer keys may be safe.".to_owned())];
         if self.after.iter().any(is_lost) {
@@ -186,7 +194,7 @@ impl Held {
         plan: &Plan,
     ) -> Result<Vec<String>, UndoError> {
         let read = async {
-            let keys = facts::referred_keys(cluster, &self.after).await?;
+            let keys = facts::referred_keys(cluster, &self.root, &self.after).await?;
             cluster.objects(&self.root, &Selection::Keys(keys), 0).await
         };
         let mut referred = if_permitted(read.await)?.unwrap_or_default();
@@ -249,6 +257,11 @@ impl Held {
     pub(super) fn into_written(self, revision: i64) -> Written {
         Written { objects: self.after, changed: self.before.into_keys().collect(), revision }
     }
+}
+
+/// Returns whether the object `old` terminates, or has given way to another object under its key.
+fn has_ended(live: &Object, old: &Object) -> bool {
+    live.is_terminating || live.uid != old.uid
 }
 
 /// Returns whether an update gives a live object another UID, a further owner or a further address.

@@ -99,9 +99,8 @@ impl Revert {
         for (change, obstacle) in updates {
             take(&change, obstacle)?;
         }
-        let refusal = held
-            .refusal(cluster, &plan, &request.selection, to_revision + 1..=from_revision)
-            .await?;
+        let window = to_revision + 1..=from_revision;
+        let refusal = held.refusal(cluster, &source, &plan, &request.selection, window).await?;
         let revision = cluster.revision;
         let written = held.into_written(revision);
         Ok(Self {

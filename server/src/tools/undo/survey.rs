@@ -1,6 +1,7 @@
 //! Reads the losses in and around a selection, and compares them with the cluster: which keys are still missing?
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
@@ -11,6 +12,7 @@ use super::history::History;
 use super::kubernetes::rules::{self, Objects};
 use super::kubernetes::{Details, NAMESPACES, Object, Path, Release, helm, routine};
 use super::ledger::{Ledger, Loss, LossSet};
+use super::outside::{Outside, Related};
 use super::plan::{Plan, still_terminating};
 use super::{Cluster, Selection, UndoError, accident};
 use crate::logic::mvcc::stored::KeyValue;
@@ -22,6 +24,7 @@ pub(super) struct Survey<'a> {
     selection: &'a Selection,
     root: String,
     pub(super) ledger: Ledger,
+    outside: Outside,
     /// The lost keys that exist now.
     live: BTreeMap<Bytes, Option<Box<Object>>>,
     /// The cluster's oldest revision.
@@ -36,9 +39,10 @@ impl<'a> Survey<'a> {
         root: &str,
         since: i64,
     ) -> Result<Self, UndoError> {
-        let (root, ledger) = read_widest(history, selection, root, since).await?;
+        let Losses { root, ledger, outside } = read_widest(history, selection, root, since).await?;
         let oldest = cluster.oldest_revision().await?;
-        let mut survey = Self { cluster, selection, root, ledger, live: BTreeMap::new(), oldest };
+        let mut survey =
+            Self { cluster, selection, root, ledger, outside, live: BTreeMap::new(), oldest };
         survey.mark_pruned_records().await?;
         let lost = survey.ledger.losses.iter().filter(|loss| !loss.is_routine);
         let keys = lost.map(|loss| loss.key.clone()).collect();
@@ -158,6 +162,43 @@ impl<'a> Survey<'a> {
         groups.into_iter().filter_map(advise).collect()
     }
 
+    /// Returns the keys of an accident that are still missing under other prefixes, and the steps for them.
+    pub(super) async fn other_prefixes(
+        &self,
+        accident: &LossSet,
+        window: RangeInclusive<i64>,
+    ) -> Result<(Vec<Bytes>, Vec<Advice>), UndoError> {
+        let ledger = &self.outside.ledger;
+        let accident = Vec::from_iter(self.ledger.iter(accident));
+        let Related { during, near } = self.outside.related(self.selection, &accident, window);
+        let keys = ledger.iter(&during).chain(ledger.iter(&near)).map(|loss| loss.key.clone());
+        let mut gone: BTreeSet<Bytes> = keys.collect();
+        let keys = Selection::Keys(gone.clone());
+        let take = |live: KeyValue| {
+            let object = Object::read(&self.root, &live.key, &live.value);
+            if !object.is_some_and(|object| object.is_terminating) {
+                gone.remove(&live.key);
+            }
+        };
+        self.cluster.visit(&keys, 0, take).await?;
+
+        // Each key counts once, by its first loss.
+        let [during, near] = [during, near].map(|mut losses| {
+            losses.retain(|position| gone.remove(&ledger.losses[*position].key));
+            losses
+        });
+        let mut advice = Vec::new();
+        for step in self.outside.undeletes(&during, self.oldest) {
+            let text = "The accident has also deleted keys under another prefix. After this undelete, run:";
+            advice.push(Advice::Needed(text.to_owned(), step));
+        }
+        for step in self.outside.undeletes(&near, self.oldest) {
+            let text = "Keys under another prefix were deleted at about that time. If that was a mistake too, run";
+            advice.push(Advice::Optional(text.to_owned(), step));
+        }
+        Ok((ledger.iter(&during).map(|loss| loss.key.clone()).collect(), advice))
+    }
+
     /// Returns the refusal while objects of an accident terminate, with the steps that save their volumes.
     pub(super) async fn unfinished(
         &self,
@@ -269,40 +310,51 @@ pub(super) async fn unretained_volumes(
     Ok(volumes.into_values().filter(is_erased).map(|volume| volume.path.name).collect())
 }
 
-/// Reads the losses of all of Kubernetes if the selection has its objects, and if the user may. Also returns their root.
+/// The losses in a history.
+struct Losses {
+    /// The root of the Kubernetes objects in the selection.
+    root: String,
+    ledger: Ledger,
+    outside: Outside,
+}
+
+/// Reads the losses of the whole store if the selection has Kubernetes objects, or else as much as the user may read.
 async fn read_widest(
     history: History<'_, '_>,
     selection: &Selection,
     root: &str,
     since: i64,
-) -> Result<(String, Ledger), UndoError> {
+) -> Result<Losses, UndoError> {
     let mut root = root.to_owned();
     if !selection.common_prefix().starts_with(format!("{root}/").as_bytes()) {
-        let own = read_ledger(history, selection, selection, &root, since).await?;
-        match own.losses.iter().find_map(|loss| loss.object.as_ref()) {
+        let own = read_losses(history, selection, selection, &root, since).await?;
+        match own.ledger.losses.iter().find_map(|loss| loss.object.as_ref()) {
             Some(object) => root.clone_from(&object.path.root),
-            None => return Ok((root, own)),
+            None => return Ok(own),
         }
     }
-    let ledger = match if_permitted(
-        read_ledger(history, &selection.widened(&root), selection, &root, since).await,
-    )? {
-        Some(ledger) => ledger,
-        None => read_ledger(history, selection, selection, &root, since).await?,
-    };
-    Ok((root, ledger))
+    for range in [Selection::Prefix(Bytes::new()), selection.widened(&root)] {
+        let losses = read_losses(history, &range, selection, &root, since).await;
+        if let Some(losses) = if_permitted(losses)? {
+            return Ok(losses);
+        }
+    }
+    read_losses(history, selection, selection, &root, since).await
 }
 
 /// Leaves out Events and the like unless the user has named them, because they would fill the ledger.
-async fn read_ledger(
+async fn read_losses(
     history: History<'_, '_>,
     range: &Selection,
     selection: &Selection,
     root: &str,
     since: i64,
-) -> Result<Ledger, UndoError> {
+) -> Result<Losses, UndoError> {
+    let inside = selection.widened(root);
     let mut ledger = Ledger::new(root, since);
+    let mut outside = Outside::new(root, since);
     let mut take = |event: Event| {
+        outside.push(&event, selection);
         let is_bookkeeping =
             Path::parse(root, &event.key).is_some_and(|it| routine::is_bookkeeping(&it));
         let is_object = || {
@@ -311,11 +363,13 @@ async fn read_ledger(
                 .as_ref()
                 .is_some_and(|it| Object::read(root, &it.key, &it.value).is_some())
         };
-        if !is_bookkeeping || !is_object() || selection.names(&event.key) {
+        let is_needed = !is_bookkeeping || !is_object() || selection.names(&event.key);
+        if is_needed && inside.contains(&event.key) {
             ledger.push(event);
         }
     };
     let coverage = history.read(range, &mut take).await?;
+    outside.finish(coverage.clone());
     ledger.finish(coverage);
-    Ok(ledger)
+    Ok(Losses { root: root.to_owned(), ledger, outside })
 }

@@ -19,6 +19,7 @@ use super::history::History;
 use super::kubernetes::{Details, Object, order, routine};
 use super::ledger::{Loss, LossSet};
 use super::plan::{Facts, Obstacle, Plan, plan};
+use super::references::{self, MissingReference};
 use super::source::Source;
 use super::survey::{Survey, unretained_volumes};
 use super::window::{self, Window};
@@ -52,6 +53,10 @@ pub(crate) struct Undelete {
     pub(crate) refusal: Option<Refusal>,
     /// The keys of the accident that the plan does not mention.
     pub(crate) missing: Vec<Bytes>,
+    /// The keys of the accident that are missing outside the `--etcd-prefix`.
+    pub(crate) missing_outside: Vec<Bytes>,
+    /// The objects that lack their reference to an owner that is back.
+    pub(crate) unreferenced: BTreeSet<Bytes>,
     /// Whether the history lacks the start of the accident, so that unknown keys may be missing.
     pub(crate) is_cut_off: bool,
     pub(crate) advice: Vec<Advice>,
@@ -106,20 +111,10 @@ pub(crate) async fn plan_undelete(
         };
 
     // Plan against the present.
-    facts.is_forced = request.is_forced;
-    facts.reclaimed = survey
-        .ledger
-        .iter(&accident)
-        .filter(|it| it.is_reclaimed())
-        .map(|it| it.key.clone())
-        .collect();
-    if let Selection::Keys(keys) = &request.selection {
-        facts.demanded.clone_from(keys);
-    }
-    let keys = Selection::Keys(facts.wanted.keys().cloned().collect());
-    cluster.visit(&keys, 0, |current| remember(&mut facts.current, &current)).await?;
-    facts::complete(cluster, &mut facts).await?;
-    let plan = plan(&facts);
+    let reclaimed = survey.ledger.iter(&accident).filter(|loss| loss.is_reclaimed());
+    facts.reclaimed = reclaimed.map(|loss| loss.key.clone()).collect();
+    let plan = plan_with_present(cluster, request, &mut facts).await?;
+    let references = references::missing_after(cluster, &survey.ledger, &facts, &plan).await?;
 
     // Compare the plan with the accident.
     let accident = accident::with_related(&survey.ledger, accident, |loss| {
@@ -128,7 +123,7 @@ pub(crate) async fn plan_undelete(
     let missing = survey.beyond(&plan, &accident);
     let refusal = match request.is_forced {
         true => None,
-        false => refusal(cluster, &survey, &plan, &accident, &missing).await?,
+        false => refusal(cluster, &survey, &plan, &accident, &references).await?,
     };
     let mut advice = Vec::from_iter(retain_released(cluster, &request.root, &plan).await?);
     advice.extend(survey.others(&plan, &accident, request.window.is_some()));
@@ -142,6 +137,9 @@ pub(crate) async fn plan_undelete(
     } else {
         advice.extend(survey.rollbacks(&plan.objects, &accident).await?);
     }
+    let (missing_outside, steps) =
+        survey.other_prefixes(&accident, first_revision..=last_revision).await?;
+    advice.extend(steps.into_iter().chain(references::advice(&references)));
     Ok(Undelete {
         first_revision,
         last_revision,
@@ -149,10 +147,28 @@ pub(crate) async fn plan_undelete(
         notes,
         refusal,
         missing: survey.ledger.iter(&missing).map(|loss| loss.key.clone()).collect(),
+        missing_outside,
+        unreferenced: references.into_iter().map(|missing| missing.key).collect(),
         is_cut_off: is_cut_off || !survey.ledger.iter(&missing).all(is_known),
         plan,
         advice,
     })
+}
+
+/// Adds the cluster's present state to the facts, and plans.
+async fn plan_with_present(
+    cluster: Cluster<'_>,
+    request: &UndeleteRequest,
+    facts: &mut Facts,
+) -> Result<Plan, UndoError> {
+    facts.is_forced = request.is_forced;
+    if let Selection::Keys(keys) = &request.selection {
+        facts.demanded.clone_from(keys);
+    }
+    let keys = Selection::Keys(facts.wanted.keys().cloned().collect());
+    cluster.visit(&keys, 0, |current| remember(&mut facts.current, &current)).await?;
+    facts::complete(cluster, facts).await?;
+    Ok(plan(facts))
 }
 
 /// Returns the step that may still save the released volumes of restored PVCs.
@@ -324,7 +340,7 @@ async fn refusal(
     survey: &Survey<'_>,
     plan: &Plan,
     accident: &LossSet,
-    missing: &LossSet,
+    references: &[MissingReference],
 ) -> Result<Option<Refusal>, UndoError> {
     if let Some(refusal) = survey.unfinished(plan, accident).await? {
         return Ok(Some(refusal));
@@ -333,8 +349,9 @@ async fn refusal(
     // A part of an accident can do harm that the whole does not.
     let makers = plan.objects.values().filter(|it| it.path.resource == "statefulsets");
     let makers: BTreeSet<&str> = makers.map(|object| object.path.namespace.as_str()).collect();
+    let missing = survey.beyond(plan, accident);
     let displaced =
-        survey.ledger.iter(missing).filter(|loss| is_claim(loss) && survey.is_absent(loss));
+        survey.ledger.iter(&missing).filter(|loss| is_claim(loss) && survey.is_absent(loss));
     let displaced = displaced.filter(|loss| makers.contains(loss.namespace()));
     let mut reasons: Vec<String> = displaced
         .map(|loss| {
@@ -344,7 +361,7 @@ async fn refusal(
             )
         })
         .collect();
-    let collector = stale_collector(cluster, plan).await?;
+    let collector = stale_collector(cluster, plan, references).await?;
     let text = if collector.is_some() {
         "Restart kube-controller-manager, and go on with:"
     } else {

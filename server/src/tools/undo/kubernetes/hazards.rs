@@ -3,6 +3,7 @@
 //! - The API server must be able to decode each value. One bad value fails all lists of its resource.
 //! - A write must not take a volume, an owner, a namespace or a CRD from a live object.
 //! - The garbage collector must not remember a restored owner as absent.
+//! - A dependent of several owners must refer to a restored owner again, or it goes with the other owners.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,8 +76,9 @@ pub(in crate::tools::undo) fn undecodable(
 /// Returns the planned objects that the garbage collector may delete again, unless it has restarted.
 ///
 /// The collector caches the UID of a deleted owner for ever. It consults that cache only for an object that it has
-/// queued, and a plain creation queues nothing. `graph_builder.go` in Kubernetes has the three cases that do:
+/// queued, and a plain creation queues nothing. `graph_builder.go` in Kubernetes has the four cases that do:
 ///
+/// - another owner of the object is deleted, which may happen months later;
 /// - the collector sees a dependent of the object before the object itself;
 /// - the reference has another `apiVersion` than the collector uses for the owner;
 /// - a cluster-scoped owner has dependents in several namespaces.
@@ -116,11 +118,19 @@ pub(in crate::tools::undo) fn exposed_to_collector<'a>(
             let is_custom = owner.path.definition_key().is_some();
             let differs = is_custom
                 && (owner.api_version != reference.api_version || has_many_versions(owner));
-            !own.is_empty() || differs || is_spread[uid]
+            object.owners.len() > 1 || !own.is_empty() || differs || is_spread[uid]
         };
         matters && object.owners.iter().any(is_queued)
     };
     planned.iter().filter(is_exposed).map(|(key, _)| key).collect()
+}
+
+/// Returns whether an object would be deleted with its other owners, although the owner with this UID lives.
+///
+/// The garbage collector removes the reference to a deleted owner from each object that has another owner.
+pub(in crate::tools::undo) fn lacks_reference(dependent: &Object, owner_uid: &str) -> bool {
+    let is_collectable = !dependent.owners.is_empty() && !dependent.is_terminating;
+    is_collectable && !dependent.is_owned_by(owner_uid) && !routine::is_transient(dependent)
 }
 
 /// Returns the harm of replacing a live object by `wanted`, or of deleting it.

@@ -100,6 +100,19 @@ impl Path {
         self.key_of(&self.resource, "", "")
     }
 
+    /// Returns the object as `kubectl` names it, such as `nodes/a` or `databases.example.com/orders`.
+    pub(super) fn kubectl_name(&self) -> String {
+        let resource = match (self.resource.as_str(), self.resource.split_once('/')) {
+            (SERVICES, _) => "services".to_owned(),
+            (ENDPOINTS, _) => "endpoints".to_owned(),
+            ("minions", _) => "nodes".to_owned(),
+            ("controllers", _) => "replicationcontrollers".to_owned(),
+            (_, Some((group, plural))) => format!("{plural}.{group}"),
+            (resource, None) => resource.to_owned(),
+        };
+        format!("{resource}/{}", self.name)
+    }
+
     /// Returns the key of the Service to which Endpoints belong.
     pub(super) fn service_key(&self) -> Option<bytes::Bytes> {
         (self.resource == ENDPOINTS).then(|| self.key_of(SERVICES, &self.namespace, &self.name))

@@ -89,6 +89,7 @@ messages! {
         #[prost(string, tag = "4")] pub(in crate::tools::undo) uid: String,
         #[prost(string, tag = "5")] pub(in crate::tools::undo) api_version: String,
         #[prost(bool, tag = "6")] pub(in crate::tools::undo) controller: bool,
+        #[prost(bool, tag = "7")] pub(in crate::tools::undo) block_owner_deletion: bool,
     }
     struct Metadata {
         #[prost(string, tag = "1")] name: String,
@@ -332,6 +333,10 @@ impl Object {
 
     pub(in crate::tools::undo) fn is_encrypted(&self) -> bool {
         !self.cipher.is_empty()
+    }
+
+    pub(in crate::tools::undo) fn is_owned_by(&self, uid: &str) -> bool {
+        self.owners.iter().any(|owner| owner.uid == uid)
     }
 
     /// Returns the `apiVersion` without its group.

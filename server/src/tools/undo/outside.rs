@@ -1,0 +1,140 @@
+//! Finds the keys that an accident in Kubernetes has deleted outside its `--etcd-prefix`. Pure.
+//!
+//! Other programs keep namespaced data in the same store, each in a layout of its own:
+//!
+//! ```text
+//! /kubernetes.io/secrets/shop/token                                   the prefix that an undelete searches
+//! /openshift.io/routes/shop/web                                       an aggregated API server
+//! /calico/resources/v3/projectcalico.org/networkpolicies/shop/deny    a network plugin
+//! ```
+//!
+//! Such a key belongs to the accident if its owner does. So does a key that has the namespace as a segment, and was
+//! deleted during the accident. That is a guess, so the command names these keys, and does not write them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use super::Selection;
+use super::advice::{KEYS_MAX, Step};
+use super::deletion::Moment;
+use super::history::Coverage;
+use super::kubernetes::Path;
+use super::ledger::{Ledger, Loss, LossSet};
+use crate::tools::backup::archive::Event;
+
+/// Each control plane has this key under its prefix.
+const DEFAULT_NAMESPACE: &[u8] = b"namespaces/default";
+
+/// The losses of the keys that are neither selected nor objects under the root.
+#[derive(Default)]
+pub(super) struct Outside {
+    root: String,
+    pub(super) ledger: Ledger,
+    /// The prefixes of other control planes. Their namespaces only share the names.
+    other_planes: BTreeSet<Bytes>,
+}
+
+/// The losses outside that have to do with an accident.
+#[derive(Default)]
+pub(super) struct Related {
+    pub(super) during: LossSet,
+    /// These losses lie just before or after the accident, and may be deliberate.
+    pub(super) near: LossSet,
+}
+
+impl Outside {
+    pub(super) fn new(root: &str, since: i64) -> Self {
+        Self { root: root.to_owned(), ledger: Ledger::new(root, since), ..Self::default() }
+    }
+
+    /// Takes any event of the store, in order.
+    pub(super) fn push(&mut self, event: &Event, selection: &Selection) {
+        let is_searched =
+            selection.contains(&event.key) || Path::parse(&self.root, &event.key).is_some();
+        // Leased keys, such as Events, expire by themselves.
+        let is_leased = event.version.as_ref().is_some_and(|version| version.numbers.lease != 0);
+        if is_searched || is_leased {
+            return;
+        }
+        if let Some(prefix) = event.key.strip_suffix(DEFAULT_NAMESPACE) {
+            self.other_planes.insert(Bytes::copy_from_slice(prefix));
+        }
+        self.ledger.push(Event {
+            key: event.key.clone(),
+            version: event.version.clone(),
+            ..*event
+        });
+    }
+
+    pub(super) fn finish(&mut self, coverage: Coverage) {
+        self.ledger.finish(coverage);
+    }
+
+    /// `accident` has the losses under the root, and `window` the revisions that the command has chosen.
+    pub(super) fn related(
+        &self,
+        selection: &Selection,
+        accident: &[&Loss],
+        window: RangeInclusive<i64>,
+    ) -> Related {
+        let objects = || accident.iter().filter_map(|loss| loss.object.as_deref());
+        let uids: BTreeSet<&str> = objects().map(|object| object.uid.as_str()).collect();
+        let deleted = objects().filter(|object| object.path.is_namespace());
+        let mut names: BTreeSet<&[u8]> =
+            deleted.map(|object| object.path.name.as_bytes()).collect();
+        if let Selection::Namespaces { names: selected, .. } = selection {
+            names.extend(selected.iter().map(String::as_bytes));
+        }
+        let starts = accident.iter().map(|loss| loss.began.revision).filter(|start| *start > 0);
+        let first = starts.fold(*window.start(), i64::min);
+        let last = accident.iter().map(|loss| loss.ended.unwrap_or(i64::MAX));
+        let last = last.fold(*window.end(), i64::max);
+
+        let mut related = Related::default();
+        for (position, loss) in self.ledger.losses.iter().enumerate() {
+            let is_foreign = self.other_planes.iter().any(|prefix| loss.key.starts_with(prefix));
+            if is_foreign || !loss.matters() || loss.began.revision == 0 {
+                continue;
+            }
+            let mut owners = loss.object.iter().flat_map(|object| &object.owners);
+            let has_lost_owner = owners.any(|owner| uids.contains(owner.uid.as_str()));
+            let is_in_namespace = match loss.namespace() {
+                "" => loss.key.split(|byte| *byte == b'/').any(|segment| names.contains(segment)),
+                namespace => names.contains(namespace.as_bytes()),
+            };
+            let is_earlier = loss.began_by.revision < first;
+            let is_later = loss.began.revision > last;
+            let at = |revision| Moment { revision, time_ms: None };
+            let is_near =
+                at(first).closely_follows(loss.began_by) && loss.began.closely_follows(at(last));
+            if !is_earlier && (has_lost_owner || is_in_namespace && !is_later) {
+                related.during.insert(position);
+            } else if is_in_namespace && is_near {
+                related.near.insert(position);
+            }
+        }
+        related
+    }
+
+    /// Returns the commands that bring back some losses. Many keys take one command for each directory.
+    pub(super) fn undeletes(&self, losses: &LossSet, oldest: i64) -> Vec<Step> {
+        let mut groups = BTreeMap::<&[u8], Vec<&Loss>>::new();
+        for loss in self.ledger.iter(losses) {
+            let end = loss.key.iter().rposition(|byte| *byte == b'/');
+            let end = end.filter(|_| losses.len() > KEYS_MAX).map_or(0, |end| end + 1);
+            groups.entry(&loss.key[..end]).or_default().push(loss);
+        }
+        let step = |(directory, losses): (&[u8], Vec<&Loss>)| {
+            let since = losses.iter().map(|loss| loss.began.revision).min().unwrap_or(1);
+            let until = losses.iter().map(|loss| loss.began_by.revision).fold(since, i64::max);
+            let selection = match directory.is_empty() {
+                true => Selection::Keys(losses.iter().map(|loss| loss.key.clone()).collect()),
+                false => Selection::Prefix(Bytes::copy_from_slice(directory)),
+            };
+            Step::Undelete { selection, window: since..=until, is_compacted: since <= oldest }
+        };
+        groups.into_iter().take(KEYS_MAX).map(step).collect()
+    }
+}
