@@ -143,6 +143,9 @@ pub(crate) const RESULT: &str = "quorate.io/result";
 pub(crate) const ARCHIVE: &str = "quorate.io/archive";
 /// On a schedule's Job and its backup: a hash of the user's settings that shaped the Job.
 pub(crate) const SETTINGS: &str = "quorate.io/settings";
+/// On a Job that deletes, verifies or forecasts: a hash of the resource versions of its Secrets. A change ends the pause
+/// after a failure.
+pub(crate) const SECRET_VERSIONS: &str = "quorate.io/secret-versions";
 /// On a schedule's Job: the target as JSON. The schedule may have another one when the Job gets its record.
 pub(crate) const TARGET: &str = "quorate.io/target";
 /// On an archiver's pod: the MiB that the operator chose for staging a base.

@@ -18,6 +18,7 @@
 //! ```
 
 pub(crate) mod archiver;
+pub(crate) mod backoff;
 mod cron;
 pub(crate) mod encryption;
 mod execute;
@@ -58,6 +59,7 @@ use crate::cache::Pass;
 use crate::context::Context;
 use crate::queue::{Key, Next};
 
+pub(crate) use observe::secret_versions;
 pub(crate) use outcome::{Outcome, end_of};
 pub(crate) use restarts::Restarts;
 pub use schedule::reconcile as reconcile_schedule;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::header::ACCEPT;
 use http_body_util::{BodyExt as _, Limited};
@@ -19,6 +20,7 @@ use quorate_proto::jobs::ArchiverStatus;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
+use super::backoff::{self, SecretVersions};
 use super::cron::longest_gap_s;
 use super::observed::{
     Access, ArchiverPod, CronJobs, HeldVolumes, Jobs, Observed, ObservedArchiver, ObservedBackup,
@@ -30,7 +32,6 @@ use super::{legacy, names};
 use crate::api::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule};
 use crate::api::backup::Target;
 use crate::api::cluster::QuorateCluster;
-use crate::api::encryption::Encryption;
 use crate::api::keys::{
     ARCHIVER_LABEL, ARCHIVER_PORT, CHECKS_LABEL, COMMON_VERSION, FORECASTS_LABEL, SCHEDULE_LABEL,
     VERIFIES_ARCHIVE_LABEL, VERIFIES_FOR_LABEL, VERIFIES_LABEL, VOLUME_LABEL,
@@ -147,6 +148,7 @@ impl Observer<'_> {
                 cron_jobs,
                 archiver,
                 held_volumes: held_volumes?,
+                secrets: SecretVersions::default(),
             },
             common,
         ))
@@ -276,7 +278,7 @@ impl Observer<'_> {
         }
         let access = self.access(&schedule.spec.target).await?;
         let key_version = match schedule.store().encryption {
-            Some(key) => self.secret_version(key).await?,
+            Some(key) => secret_version(self.client, self.namespace, &key.secret_ref.name).await?,
             None => None,
         };
         let own =
@@ -304,24 +306,15 @@ impl Observer<'_> {
         })
     }
 
-    /// Returns the resource version of the key's Secret, or `None` if the Secret does not exist.
-    ///
-    /// The request asks for a table without the object. Even the metadata could hold the key, because `kubectl apply`
-    /// copies a manifest into an annotation.
-    async fn secret_version(&self, key: &Encryption) -> kube::Result<Option<String>> {
-        let (namespace, name) = (self.namespace, &key.secret_ref.name);
-        let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}?includeObject=None");
-        let request = http::Request::get(path)
-            .header(ACCEPT, "application/json;as=Table;v=v1;g=meta.k8s.io")
-            .body(Vec::new())
-            .map_err(kube::Error::HttpError)?;
-        match self.client.request::<Value>(request).await {
-            Ok(table) => Ok(Some(
-                table["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned(),
-            )),
-            Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
-            Err(error) => Err(error),
+    /// Returns the versions of the Secrets with which Jobs read the schedule's target and its backups.
+    pub(super) async fn secrets(&self, observed: &Observed) -> SecretVersions {
+        let Some(cluster) = &observed.cluster else { return SecretVersions::default() };
+        let mut stores = vec![observed.schedule.store()];
+        for store in observed.backups.iter().map(ExtendedBackup::store) {
+            stores.extend((!stores.contains(&store)).then_some(store));
         }
+        let names = stores.into_iter().flat_map(|store| backoff::secrets_of(cluster, store));
+        secret_versions(self.client, self.namespace, &names.collect()).await
     }
 
     /// Asks an archiver for its status, or finds out why it does not answer.
@@ -342,6 +335,46 @@ impl Observer<'_> {
         }
         let cause = cause.map(reword);
         ArchiverPod { spec: pod.spec.unwrap_or_default(), status, cause, fault }
+    }
+}
+
+/// Looks up the versions of Secrets. A failed request leaves its version unknown, which only prolongs a pause.
+pub(crate) async fn secret_versions(
+    client: &Client,
+    namespace: &str,
+    names: &BTreeSet<String>,
+) -> SecretVersions {
+    let reads = Vec::from_iter(names.iter().map(|name| secret_version(client, namespace, name)));
+    let versions = names.iter().zip(join_all(reads).await);
+    SecretVersions(
+        versions.filter_map(|(name, version)| Some((name.clone(), version.ok()?))).collect(),
+    )
+}
+
+/// Returns the resource version of a Secret, or `None` if the Secret does not exist.
+///
+/// The request asks for a table without the object. Even the metadata could hold a key, because `kubectl apply` copies a
+/// manifest into an annotation.
+async fn secret_version(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+) -> kube::Result<Option<String>> {
+    // An invalid name must not become part of a URL.
+    if !is_object_name(name) {
+        return Ok(None);
+    }
+    let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}?includeObject=None");
+    let request = http::Request::get(path)
+        .header(ACCEPT, "application/json;as=Table;v=v1;g=meta.k8s.io")
+        .body(Vec::new())
+        .map_err(kube::Error::HttpError)?;
+    match client.request::<Value>(request).await {
+        Ok(table) => {
+            Ok(Some(table["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned()))
+        }
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
+        Err(error) => Err(error),
     }
 }
 

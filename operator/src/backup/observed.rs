@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::PodSpec;
 use k8s_openapi::jiff::Timestamp;
 use quorate_proto::jobs::{ArchiverStatus, Fault};
 
+use super::backoff::SecretVersions;
 use super::job;
 use super::outcome::Outcome;
 use crate::api::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule};
@@ -29,6 +30,8 @@ pub(super) struct Observed {
     pub(super) cron_jobs: CronJobs,
     pub(super) archiver: ObservedArchiver,
     pub(super) held_volumes: HeldVolumes,
+    /// The Secrets of the Jobs. A cached pass has them only while a failed Job awaits a correction.
+    pub(super) secrets: SecretVersions,
 }
 
 /// A single backup, or one record of a schedule.
@@ -50,6 +53,12 @@ pub(super) struct Run {
     pub(super) outcome: Outcome,
 }
 
+impl Run {
+    pub(super) fn has_failed(&self) -> bool {
+        self.outcome.end == Some("Failed")
+    }
+}
+
 /// The Jobs of a schedule. Each list begins with the oldest Job.
 #[derive(Default)]
 pub(super) struct Jobs {
@@ -66,6 +75,14 @@ impl Jobs {
         let Self { saves, checks, verifications, archive_verifications, deletions } = self;
         let all = [saves, checks, verifications, archive_verifications, deletions];
         all.into_iter().flatten().any(|run| run.outcome.end.is_none())
+    }
+
+    /// Returns whether a deletion has failed, or the latest verification of either kind.
+    pub(super) fn may_pause(&self) -> bool {
+        let verifications = self.verifications.last().into_iter();
+        let mut runs =
+            verifications.chain(self.archive_verifications.last()).chain(&self.deletions);
+        runs.any(Run::has_failed)
     }
 }
 

@@ -153,6 +153,10 @@ async fn keep(
     if let Ok(surroundings) = &mut observed.archiver.surroundings {
         surroundings.must_await_turn = !may_restart;
     }
+    // A cached pass starts no Job, and would poll each Secret.
+    if !pass.is_cached() || observed.jobs.may_pause() {
+        observed.secrets = Box::pin(observer.secrets(&observed)).await;
+    }
     executor.common = common;
     let now = Timestamp::now();
     let verdict = executor.execute(|answers| rules::decide(&observed, answers, now)).await;

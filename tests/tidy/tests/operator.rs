@@ -62,7 +62,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/security/settings",
         "cluster/security/trust",
     ],
-    &["backup/forecast"],
+    &["backup/backoff", "backup/forecast"],
     // The restore Job is an object of the cluster.
     &["backup/job", "backup/readiness", "backup/settings", "backup/state", "owners", "pods"],
     &["cluster/desired", "cluster/observed", "cluster/inventory", "cluster/replies"],

@@ -158,7 +158,7 @@ pub(super) fn apply(
     missed_run(observed?, draft.now)
 }
 
-fn annotation<'a>(cron_job: &'a CronJob, key: &str) -> Option<&'a String> {
+pub(super) fn annotation<'a>(cron_job: &'a CronJob, key: &str) -> Option<&'a String> {
     cron_job.spec.job_template.metadata.as_ref()?.annotations.as_ref()?.get(key)
 }
 

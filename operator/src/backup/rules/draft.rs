@@ -6,10 +6,12 @@ use k8s_openapi::jiff::Timestamp;
 
 use crate::api::added::ExtendedSchedule;
 use crate::api::backup::Target;
+use crate::api::cluster::QuorateCluster;
+use crate::api::encryption::Store;
 use crate::backup::health::{Health, Status};
-use crate::backup::job;
 use crate::backup::observed::{Observed, Restart};
 use crate::backup::plan::Plan;
+use crate::backup::{backoff, job};
 
 /// The time after which a late or running Job is reported. With the interval of a schedule's reconcile, that takes less than two minutes.
 pub(super) const PATIENCE_S: i64 = 60;
@@ -32,6 +34,11 @@ impl Draft<'_> {
     /// Returns the seconds since a time, or 0 without one.
     pub(super) fn age_s(&self, time: Option<Time>) -> i64 {
         time.map_or(0, |time| self.now.duration_since(time.0).as_secs())
+    }
+
+    /// Returns a hash of the Secrets of a Job for this store, if their versions are known.
+    pub(super) fn secrets_hash(&self, cluster: &QuorateCluster, store: Store) -> Option<String> {
+        self.observed.secrets.hash(&backoff::secrets_of(cluster, store))
     }
 
     /// Sends a Job to the node of an archiver that holds its target.

@@ -4,8 +4,15 @@
 //!
 //! Retention never stops without a message. The problem of a deletion stays in its backup's status until a later attempt
 //! succeeds. The warning of a deletion stays in the schedule's status until the next deletion.
+//!
+//! Each backup gets its first attempt at once. Further attempts [back off](backoff), and all backups with the same
+//! settings share one pause. Otherwise the downloads of a lasting failure would grow with each expired backup.
+//! The failed Job is the record of that pause, so a user who deletes the Job gets another attempt at once.
+//!
+//! A pause only delays a deletion. Each attempt selects its backup anew, and proves anew that the archive can spare it.
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::SignedDuration;
 use kube::ResourceExt as _;
 use quorate_proto::jobs::{Fault, Report, WarningKind};
@@ -17,19 +24,19 @@ use super::selection::{Limits, Selection, select};
 use crate::api::added::{ExtendedBackup, FormerCluster};
 use crate::api::cluster::QuorateCluster;
 use crate::api::encryption::Store;
-use crate::api::keys::SETTINGS;
+use crate::api::keys::{SECRET_VERSIONS, SETTINGS};
 use crate::backup::observed::Run;
 use crate::backup::outcome::{Outcome, end_of, one_line};
 use crate::backup::plan::Action;
 use crate::backup::settings::{self, knows_archives, knows_keys};
 use crate::backup::state::{archive, has_ended, is_deleting, is_saved, is_unwanted, location};
-use crate::backup::{job, names};
+use crate::backup::{backoff, job, names};
 use crate::owners::{belongs_to, owned_by};
 
 /// The Jobs of a schedule that delete at the same time. Many backups may be due after the operator was away.
 const DELETIONS_MAX: usize = 5;
-/// The age at which a failed deletion is tried again.
-const RETRY_S: i64 = 600;
+/// The age at which a deletion is tried again after its first failure.
+const PAUSE_MIN: SignedDuration = SignedDuration::from_mins(10);
 /// The age at which a running deletion is reported.
 const SLOW_S: i64 = 3600;
 
@@ -128,10 +135,15 @@ impl Pruner<'_, '_> {
         let runs = &self.draft.observed.jobs.deletions;
         let mut running = [due, abandoned].concat();
         running.retain(|backup| run_of(runs, backup).is_some_and(|run| end_of(&run.job).is_none()));
+        let retried = self.next_retry(due).map(ExtendedBackup::name_any);
         let (mut problem, mut has_warned) = (None, false);
         for (at, &backup) in due.iter().chain(abandoned).enumerate() {
             let deletion = match run_of(runs, backup) {
-                Some(run) => self.follow(backup, run),
+                Some(run) => {
+                    // A deletion that is not due needs no record of a pause.
+                    let drops_failure = at >= due.len() || retried == Some(backup.name_any());
+                    self.follow(backup, run, drops_failure)
+                }
                 None if at >= due.len() => continue,
                 None if must_wait(backup, &running) => Deletion::Pending(None),
                 None => {
@@ -152,6 +164,50 @@ impl Pruner<'_, '_> {
             }
         }
         problem
+    }
+
+    /// Returns the backup whose failed deletion is tried again now: the one with the oldest attempt that need not wait.
+    fn next_retry<'b>(&self, due: &[&'b ExtendedBackup]) -> Option<&'b ExtendedBackup> {
+        let runs = &self.draft.observed.jobs.deletions;
+        let mut failed = Vec::new();
+        let mut busy = Vec::new();
+        for &backup in due.iter().filter(|backup| is_saved(backup)) {
+            match run_of(runs, backup) {
+                Some(run) if !belongs_to(&run.job, &backup.uid().unwrap_or_default()) => {}
+                Some(run) if run.has_failed() => failed.push((backup, run)),
+                _ => busy.push(backup.store()),
+            }
+        }
+        failed.sort_by_key(|(_, run)| run.job.creation_timestamp());
+
+        // An attempt that runs, or is about to start, will show whether the cause has ended.
+        let may_retry = |store: Store| {
+            let mut attempts = failed.iter().filter(|(backup, _)| backup.store() == store);
+            let latest = attempts.next_back().map(|(_, run)| &run.job);
+            !busy.contains(&store) && latest.is_some_and(|job| self.has_pause_ended(job, store))
+        };
+        failed.iter().map(|(backup, _)| *backup).find(|backup| may_retry(backup.store()))
+    }
+
+    /// `failed` is the latest attempt with this store.
+    fn has_pause_ended(&self, failed: &Job, store: Store) -> bool {
+        let recorded = failed.annotations().get(SECRET_VERSIONS).map(String::as_str);
+        let secrets = self.draft.secrets_hash(self.cluster, store);
+        if self.has_other_settings(failed, store)
+            || backoff::has_changed(recorded, secrets.as_deref())
+        {
+            return true;
+        }
+        // The problem of a deletion keeps the schedule degraded from the first failure on.
+        let Some(Time(attempt)) = failed.creation_timestamp() else { return true };
+        let mut conditions = self.draft.status.added.conditions.iter();
+        let degraded = conditions.find(|found| found.type_ == "Degraded" && found.status == "True");
+        let since = degraded.map_or(attempt, |degraded| degraded.last_transition_time.0);
+        self.draft.now >= backoff::next_attempt(since, attempt, PAUSE_MIN)
+    }
+
+    fn has_other_settings(&self, job: &Job, store: Store) -> bool {
+        job.annotations().get(SETTINGS) != Some(&job::settings_hash(self.cluster, store))
     }
 
     /// Without further verifications, the newest verified backup would keep its archive from shrinking for ever.
@@ -180,7 +236,11 @@ impl Pruner<'_, '_> {
         self.draft.place(&mut spec, &backup.spec.target);
         let mut metadata = owned_by(backup, &names::deletion(backup));
         let settings = job::settings_hash(self.cluster, backup.store());
-        metadata.annotations = Some([(SETTINGS.to_owned(), settings)].into());
+        let annotations = metadata.annotations.insert([(SETTINGS.to_owned(), settings)].into());
+        let secrets = self.draft.secrets_hash(self.cluster, backup.store());
+        annotations.extend(secrets.map(|hash| (SECRET_VERSIONS.to_owned(), hash)));
+        // The Job goes with its record. An expiry would end the pause after a failure.
+        spec.ttl_seconds_after_finished = None;
         // The Job may delete the file and then get lost. Without this mark, the record could count as a backup again.
         if !is_deleting(backup) {
             self.draft.plan.require(Action::note(backup, json!({"deleting": true})));
@@ -208,8 +268,13 @@ impl Pruner<'_, '_> {
         job
     }
 
-    /// Returns how far a Job is. Deletes a Job that deserves another attempt.
-    fn follow(&mut self, backup: &ExtendedBackup, Run { job, outcome }: &Run) -> Deletion {
+    /// Returns how far a Job is. Deletes a stuck Job with outdated settings, and with `drops_failure` a failed Job.
+    fn follow(
+        &mut self,
+        backup: &ExtendedBackup,
+        Run { job, outcome }: &Run,
+        drops_failure: bool,
+    ) -> Deletion {
         let name = job.name_any();
         if !belongs_to(job, &backup.uid().unwrap_or_default()) {
             let problem = format!("the Job {name} belongs to something else; delete that Job");
@@ -226,11 +291,8 @@ impl Pruner<'_, '_> {
             return Deletion::Done(Some(format!("{} may be left: {reason}", location(backup))));
         }
         let age_s = self.draft.age_s(job.creation_timestamp());
-        let settings = job::settings_hash(self.cluster, backup.store());
-        let is_corrected = job.annotations().get(SETTINGS) != Some(&settings);
-        let tries_again =
-            if end.is_some() { is_corrected || age_s > RETRY_S } else { is_corrected && is_stuck };
-        if tries_again {
+        let is_outdated = is_stuck && self.has_other_settings(job, backup.store());
+        if is_outdated || end.is_some() && drops_failure {
             // An older operator has started the Job without this mark.
             if !is_deleting(backup) {
                 self.draft.plan.require(Action::note(backup, json!({"deleting": true})));

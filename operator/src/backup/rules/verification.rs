@@ -1,8 +1,13 @@
 //! Keeps the CronJobs that verify the newest backup and the archive, and records their results.
 //!
 //! Each has a CronJob of its own. So a defect in the archive never lets a good snapshot count as unverified.
+//!
+//! A failing verification [backs off](backoff): its CronJob is suspended until the pause ends, and then starts its missed
+//! run. A pause is at most a day, so a daily or weekly verification never skips a run.
 
+use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
 use quorate_proto::jobs::Fault;
 use serde_json::json;
@@ -11,12 +16,14 @@ use super::cron_jobs::{self, cron_job, placed};
 use super::draft::Draft;
 use crate::api::added::{AddedArchiveStatus, ArchiveVerification, ExtendedBackup};
 use crate::api::cluster::QuorateCluster;
-use crate::api::keys::{VERIFIES_ARCHIVE_LABEL, VERIFIES_FOR_LABEL, VERIFIES_LABEL};
-use crate::backup::observed::Run;
+use crate::api::keys::{
+    SECRET_VERSIONS, SETTINGS, VERIFIES_ARCHIVE_LABEL, VERIFIES_FOR_LABEL, VERIFIES_LABEL,
+};
+use crate::backup::observed::{ObservedCronJob, Run};
 use crate::backup::outcome::end_of;
 use crate::backup::plan::Action;
 use crate::backup::state::{is_complete, location};
-use crate::backup::{job, names};
+use crate::backup::{backoff, job, names};
 
 /// Starts the problem of a verification that has found defects.
 const DEFECTS: &str = "the archive has defects";
@@ -27,7 +34,8 @@ pub(super) fn keep_for_backup(
     cluster: &QuorateCluster,
     newest: Option<&ExtendedBackup>,
 ) {
-    let schedule = draft.schedule;
+    let Draft { schedule, observed, .. } = *draft;
+    let found = observed.cron_jobs.verifies.as_ref();
     let desired = schedule.spec.verify.as_ref().zip(newest).map(|(verify, newest)| {
         let job = job::running(cluster, newest.store(), job::verify(location(newest)), 1);
         let name = names::backup_verification(schedule);
@@ -35,30 +43,96 @@ pub(super) fn keep_for_backup(
         let mut desired = cron_job(schedule, cluster, (&name, &verify.schedule), label, job);
         let labels = &mut desired.spec.job_template.metadata.get_or_insert_default().labels;
         labels.get_or_insert_default().insert(VERIFIES_FOR_LABEL.to_owned(), schedule.name_any());
+        note_secrets(&mut desired, draft.secrets_hash(cluster, newest.store()), found);
+
+        // A newer backup cures only a corrupt or missing file.
+        let is_own = |run: &&Run| {
+            run.job.labels().get(VERIFIES_FOR_LABEL) == schedule.metadata.name.as_ref()
+        };
+        let is_cured = |run: &Run| {
+            matches!(run.outcome.fault, Some(Fault::Defects | Fault::MissingSnapshot))
+                && run.job.labels().get(VERIFIES_LABEL) != newest.metadata.name.as_ref()
+        };
+        let latest = observed.jobs.verifications.iter().rfind(is_own).filter(|run| !is_cured(run));
+        back_off(draft, &mut desired, found, latest);
         placed(draft, desired, &newest.spec.target)
     });
-    cron_jobs::keep(draft, desired, draft.observed.cron_jobs.verifies.as_ref());
+    cron_jobs::keep(draft, desired, found);
 }
 
 /// Keeps the CronJob that verifies the archive, and reports the latest result.
 pub(super) fn keep_for_archive(draft: &mut Draft, cluster: &QuorateCluster, archive: Option<&str>) {
-    let schedule = draft.schedule;
-    let found = draft.observed.cron_jobs.verifies_archive.as_ref();
+    let Draft { schedule, observed, .. } = *draft;
+    let found = observed.cron_jobs.verifies_archive.as_ref();
     let wanted = schedule.spec.verify.as_ref().zip(archive);
     // An archive without its first base would fail. Later, defects can empty the window.
     let has_begun =
         found.is_some() || draft.status.continuous.as_ref().is_some_and(|it| it.to.is_some());
+    if let Some((_, archive)) = wanted {
+        record_of_archive(draft, archive);
+    }
     let desired = wanted.filter(|_| has_begun).map(|(verify, archive)| {
         let job = job::running(cluster, schedule.store(), job::verify(archive), 1);
         let name = names::archive_verification(schedule);
         let label = (VERIFIES_ARCHIVE_LABEL, schedule.name_any());
-        let desired = cron_job(schedule, cluster, (&name, &verify.schedule), label, job);
+        let mut desired = cron_job(schedule, cluster, (&name, &verify.schedule), label, job);
+        note_secrets(&mut desired, draft.secrets_hash(cluster, schedule.store()), found);
+        let latest = observed.jobs.archive_verifications.last();
+        let latest = latest.filter(|run| is_for_archive(run, archive));
+        back_off(draft, &mut desired, found, latest);
         placed(draft, desired, &schedule.spec.target)
     });
     cron_jobs::keep(draft, desired, found);
-    if let Some((_, archive)) = wanted {
-        record_of_archive(draft, archive);
+}
+
+fn is_for_archive(run: &Run, archive: &str) -> bool {
+    job::pod(&run.job).and_then(job::subject).as_deref() == Some(archive)
+}
+
+/// Lets the Jobs of a CronJob record the hash of their Secrets. An unknown hash stays as it was found.
+fn note_secrets(desired: &mut CronJob, hash: Option<String>, found: Option<&ObservedCronJob>) {
+    let hash = hash.or_else(|| cron_jobs::annotation(&found?.object, SECRET_VERSIONS).cloned());
+    let metadata = desired.spec.job_template.metadata.get_or_insert_default();
+    let entry = hash.map(|hash| (SECRET_VERSIONS.to_owned(), hash));
+    metadata.annotations.get_or_insert_default().extend(entry);
+}
+
+/// Suspends a CronJob during the pause after its `latest` Job.
+fn back_off(
+    draft: &mut Draft,
+    desired: &mut CronJob,
+    found: Option<&ObservedCronJob>,
+    latest: Option<&Run>,
+) {
+    let Some((found, run)) = found.zip(latest) else { return };
+    let Some(end) = end_of_pause(desired, found, run).filter(|end| draft.now < *end) else {
+        return;
+    };
+    desired.spec.suspend = Some(true);
+    // Retention may delete the backup that has the failure in its status.
+    let cause = run.outcome.message.as_deref().unwrap_or("see its logs");
+    draft.health.warn(Some(format!(
+        "the CronJob {} pauses until {end}, because the Job {} has failed: {cause}",
+        desired.name_any(),
+        run.job.name_any()
+    )));
+}
+
+/// Returns `None` if the Job has not failed, if a correction has followed, or if the CronJob would not run sooner anyway.
+fn end_of_pause(desired: &CronJob, found: &ObservedCronJob, run: &Run) -> Option<Timestamp> {
+    let is_corrected = [SETTINGS, SECRET_VERSIONS].into_iter().any(|key| {
+        let recorded = run.job.annotations().get(key).map(String::as_str);
+        backoff::has_changed(recorded, cron_jobs::annotation(desired, key).map(String::as_str))
+    });
+    if end_of(&run.job) != Some("Failed") || is_corrected {
+        return None;
     }
+    let Time(attempt) = run.job.creation_timestamp()?;
+    let success =
+        found.object.status.as_ref().and_then(|status| status.last_successful_time.clone());
+    let Time(since) = success.or(found.object.creation_timestamp())?;
+    let end = backoff::next_attempt(since, attempt, SignedDuration::ZERO);
+    (end.duration_since(attempt).as_secs() > found.gap_s?).then_some(end)
 }
 
 /// Notes a verification of the archive that is later than the known one, and has ended.
@@ -69,7 +143,7 @@ fn record_of_archive(draft: &mut Draft, archive: &str) {
     };
     let (recorded, mut obstacle) = (known.as_ref().and_then(|it| it.started.clone()), None);
     for run @ Run { job, outcome } in &draft.observed.jobs.archive_verifications {
-        if job::pod(job).and_then(job::subject).as_deref() != Some(archive) {
+        if !is_for_archive(run, archive) {
             continue;
         }
         let started = job.creation_timestamp();

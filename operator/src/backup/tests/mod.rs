@@ -1,5 +1,6 @@
 //! Runs whole reconciles of a schedule and its backups against an API server in memory.
 
+mod backoff;
 mod binary;
 mod clusters;
 mod kubernetes;

@@ -13,10 +13,10 @@ use self::rules::{Action, Check, Facts, Forecast};
 use super::desired::Cluster;
 use super::restore::new_cluster::state_of;
 use crate::api::added::{ExtendedCluster, ExtendedSchedule};
-use crate::api::bootstrap::RECOVERABLE;
-use crate::api::keys::{AFTER_BACKUPS, TEMPLATE_LABEL};
-use crate::backup::Outcome;
+use crate::api::bootstrap::{FromNewest, RECOVERABLE};
+use crate::api::keys::{AFTER_BACKUPS, SECRET_VERSIONS, TEMPLATE_LABEL};
 use crate::backup::volume::join_archiver;
+use crate::backup::{Outcome, backoff, secret_versions};
 use crate::objects::{Find as _, belongs_to, delete_exactly, find_for_cluster, reason};
 
 /// Starts or deletes the Job, and returns the forecast. An error shows in the forecast, and delays no repair.
@@ -48,12 +48,20 @@ pub(super) async fn keep(client: &Client, object: &ExtendedCluster, cluster: &Cl
             None => None,
         };
         let schedules = &read_schedules(client, cluster).await?;
+        let secrets = match status.added.forecast.as_ref().is_some_and(rules::has_failed) {
+            true => read_secrets(client, object, from).await,
+            false => None,
+        };
 
         // Decide, and act.
-        let facts = Facts { cluster, object, from, status, schedules, now: Timestamp::now() };
+        let now = Timestamp::now();
+        let mut facts = Facts { cluster, object, from, status, schedules, secrets, now };
         let (forecast, action) = facts.decide(check.as_ref());
         match (action, job) {
             (Some(Action::Start), _) => {
+                if facts.secrets.is_none() {
+                    facts.secrets = read_secrets(client, object, from).await;
+                }
                 let mut job = facts.job();
                 let spec = job.spec.get_or_insert_default();
                 join_archiver(client, &cluster.namespace, &from.target, spec).await?;
@@ -73,6 +81,7 @@ async fn read_check(client: &Client, job: &Job) -> kube::Result<Check> {
     Ok(Check {
         settings: annotation(TEMPLATE_LABEL),
         backups: annotation(AFTER_BACKUPS),
+        secrets: job.annotations().get(SECRET_VERSIONS).cloned(),
         started: job.creation_timestamp(),
         state: state_of(job, Outcome::of(client, job).await?),
     })
@@ -83,4 +92,14 @@ async fn read_schedules(client: &Client, cluster: &Cluster) -> kube::Result<Vec<
     let mut schedules = find_for_cluster(&api, &cluster.name).await?.items;
     schedules.retain(|schedule| schedule.spec.cluster_ref.name == cluster.name);
     Ok(schedules)
+}
+
+/// Returns a hash of the versions of a check's Secrets, if all are known.
+async fn read_secrets(
+    client: &Client,
+    object: &ExtendedCluster,
+    from: &FromNewest,
+) -> Option<String> {
+    let names = backoff::secrets_of(object, from.store());
+    secret_versions(client, &object.namespace().unwrap_or_default(), &names).await.hash(&names)
 }

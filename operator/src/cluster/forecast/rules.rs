@@ -8,8 +8,8 @@
 //! | `settings` | the targets, the names of the keys, the cluster ID, the pod | the result is void, and a running check is deleted |
 //! | `backups` | the latest backup, the start of each archive | the result stays, and a running check ends before the next |
 //!
-//! So frequent backups never starve a slow check. The operator sees no change of a Secret or a bucket, so each result
-//! also expires.
+//! So frequent backups never starve a slow check. The operator sees no change of a bucket, so each result also expires.
+//! A failed check [backs off](backoff) until one of these hashes changes, or one of its Secrets.
 //!
 //! `Recoverable` is true only while all of this evidence holds:
 //!
@@ -42,9 +42,9 @@ use crate::api::bootstrap::{
     ForecastReason as Reason, ForecastStatus, FromNewest, ListedCluster, RECOVERABLE,
 };
 use crate::api::cluster::QuorateCluster;
-use crate::api::keys::{AFTER_BACKUPS, FORECASTS_LABEL, TEMPLATE_LABEL};
+use crate::api::keys::{AFTER_BACKUPS, FORECASTS_LABEL, SECRET_VERSIONS, TEMPLATE_LABEL};
 use crate::backup::forecast::{address, advanced, cannot_save};
-use crate::backup::{job, settings};
+use crate::backup::{backoff, job, settings};
 use crate::cluster::bootstrap::{self, AttemptState, inert, place};
 use crate::cluster::desired::{Cluster, map};
 use crate::cluster::{build, status};
@@ -55,9 +55,10 @@ const FIRST_WITH_DRY_RUN: Version = (0, 5);
 const OLD_IMAGE: &str =
     "the check of bootstrap.fromNewest needs version 0.5 in image and jobs.image";
 const WHILE_CHECKING: Duration = Duration::from_secs(5);
-/// A check downloads the data. So the pause after a failure doubles between these limits.
+/// The pause after a first failure.
 const RETRY_MIN: SignedDuration = SignedDuration::from_secs(30);
-const RETRY_MAX: SignedDuration = SignedDuration::from_mins(30);
+/// Joins the hash of the backups and that of the Secrets in a failed result. An older CRD would drop a further field.
+const SECRETS_SEPARATOR: char = '-';
 const RESULT_AGE_MAX: SignedDuration = SignedDuration::from_hours(24);
 /// A result outlasts its age limit by this time, in which the next check has to end.
 const CHECK_TIME_MAX: SignedDuration = SignedDuration::from_hours(2);
@@ -74,6 +75,8 @@ pub(super) struct Facts<'a> {
     pub(super) status: &'a ExtendedClusterStatus,
     /// The schedules of this cluster.
     pub(super) schedules: &'a [ExtendedSchedule],
+    /// A hash of the Secrets of a check. It is only looked up after a failure, and for a new Job.
+    pub(super) secrets: Option<String>,
     pub(super) now: Timestamp,
 }
 
@@ -81,6 +84,7 @@ pub(super) struct Facts<'a> {
 pub(super) struct Check {
     pub(super) settings: String,
     pub(super) backups: String,
+    pub(super) secrets: Option<String>,
     pub(super) started: Option<Time>,
     pub(super) state: AttemptState,
 }
@@ -141,6 +145,11 @@ pub(super) fn job_name(cluster: &Cluster) -> String {
     format!("{}-forecast-{:.8}", cluster.name, cluster.uid)
 }
 
+/// Returns whether a check has found an obstacle, which a changed Secret may remove.
+pub(super) fn has_failed(result: &ForecastStatus) -> bool {
+    !matches!(result.reason, Reason::NewestState | Reason::OldImage)
+}
+
 impl Facts<'_> {
     pub(super) fn decide(&self, check: Option<&Check>) -> (Forecast, Option<Action>) {
         // Find the latest result that has the present settings.
@@ -161,6 +170,10 @@ impl Facts<'_> {
             (None, _) if self.has_old_image() || self.cluster.spec.hibernated => (None, None),
             (None, _) if !self.status.is("Available") => (None, Some(WHILE_CHECKING)),
             (None, _) if due_in.is_zero() => (Some(Action::Start), Some(WHILE_CHECKING)),
+            // No watch reports a corrected Secret.
+            (None, _) if result.as_ref().is_some_and(has_failed) => {
+                (None, Some(due_in.min(RETRY_MIN.unsigned_abs())))
+            }
             (None, _) => (None, Some(due_in)),
         };
         // No watch reports the end of the time in which an archiver may catch up.
@@ -184,8 +197,9 @@ impl Facts<'_> {
         metadata.labels = spec.template.metadata.as_ref().and_then(|pod| pod.labels.clone());
         let labels = metadata.labels.get_or_insert_default();
         labels.insert(FORECASTS_LABEL.to_owned(), self.cluster.name.clone());
-        metadata.annotations =
-            Some(map(&[(TEMPLATE_LABEL, &self.settings()), (AFTER_BACKUPS, &self.backups())]));
+        let hashes = map(&[(TEMPLATE_LABEL, &self.settings()), (AFTER_BACKUPS, &self.backups())]);
+        let secrets = self.secrets.clone().map(|hash| (SECRET_VERSIONS.to_owned(), hash));
+        metadata.annotations.insert(hashes).extend(secrets);
         Job { metadata, spec: Some(spec), status: None }
     }
 
@@ -227,16 +241,22 @@ impl Facts<'_> {
 
     /// Returns the time until the next check.
     fn due_in(&self, result: &ForecastStatus) -> Duration {
-        let age = self.age(result.checked.as_ref());
-        let mut conditions = self.status.conditions.iter();
-        let changed =
-            conditions.find(|it| it.type_ == RECOVERABLE).map(|it| &it.last_transition_time);
-        let lifetime = match result.reason {
-            _ if result.backups != self.backups() => SignedDuration::ZERO,
-            Reason::NewestState | Reason::OldImage => RESULT_AGE_MAX,
-            _ => (self.age(changed) - age).clamp(RETRY_MIN, RETRY_MAX),
+        let mut hashes = result.backups.split(SECRETS_SEPARATOR);
+        let has_new_backup = hashes.next() != Some(self.backups().as_str());
+        let is_corrected =
+            has_failed(result) && backoff::has_changed(hashes.next(), self.secrets.as_deref());
+        if has_new_backup || is_corrected {
+            return Duration::ZERO;
+        }
+        let checked = result.checked.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+        let lifetime = if has_failed(result) {
+            let condition = self.status.conditions.iter().find(|it| it.type_ == RECOVERABLE);
+            let since = condition.map_or(checked, |found| found.last_transition_time.0);
+            backoff::next_attempt(since, checked, RETRY_MIN).duration_since(checked)
+        } else {
+            RESULT_AGE_MAX
         };
-        Duration::try_from(lifetime - age).unwrap_or_default()
+        Duration::try_from(lifetime - self.now.duration_since(checked)).unwrap_or_default()
     }
 
     fn condition(
@@ -378,7 +398,7 @@ impl Facts<'_> {
             AttemptState::Succeeded(report) => (report, self.describe_success(check, report)),
         };
         let state = bootstrap::source_state(report);
-        Some(ForecastStatus {
+        let mut result = ForecastStatus {
             reason,
             message,
             source: report.source.clone(),
@@ -388,7 +408,11 @@ impl Facts<'_> {
             other_clusters: report.findings.other_clusters.iter().map(listed).collect(),
             settings: check.settings.clone(),
             backups: check.backups.clone(),
-        })
+        };
+        if let Some(secrets) = check.secrets.as_ref().filter(|_| has_failed(&result)) {
+            result.backups = format!("{}{SECRETS_SEPARATOR}{secrets}", check.backups);
+        }
+        Some(result)
     }
 
     fn describe_success(&self, check: &Check, report: &Report) -> (Reason, String) {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::rules::{Action, Check, Facts};
 use crate::api::added::{ExtendedCluster, ExtendedClusterStatus, ExtendedSchedule};
 use crate::api::cluster::QuorateCluster;
-use crate::api::keys::{AFTER_BACKUPS, TEMPLATE_LABEL};
+use crate::api::keys::{AFTER_BACKUPS, SECRET_VERSIONS, TEMPLATE_LABEL};
 use crate::backup::forecast::patch;
 use crate::cluster::bootstrap::AttemptState;
 use crate::cluster::build::tests::object;
@@ -28,6 +28,8 @@ struct World {
     status: ExtendedClusterStatus,
     check: Option<Check>,
     schedule_reason: &'static str,
+    /// The hash of the Secrets. `None` stands for a failed request.
+    secrets: Option<&'static str>,
     /// The arguments of each Job so far.
     jobs: Vec<Value>,
     now: Timestamp,
@@ -52,6 +54,7 @@ impl World {
             is_suspended: Some(false),
             archive: Value::Null,
             schedule_reason: "Scheduled",
+            secrets: Some("first"),
             status,
             check: None,
             jobs: Vec::new(),
@@ -94,6 +97,7 @@ impl World {
             from: &typed(json!({"target": {"s3": self.read}})),
             status: &self.status.clone(),
             schedules: schedule.as_slice(),
+            secrets: self.secrets.map(str::to_owned),
             now: self.now,
         };
         let (forecast, action) = facts.decide(self.check.as_ref());
@@ -105,6 +109,7 @@ impl World {
             self.check = Some(Check {
                 settings: job.annotations()[TEMPLATE_LABEL].clone(),
                 backups: job.annotations()[AFTER_BACKUPS].clone(),
+                secrets: job.annotations().get(SECRET_VERSIONS).cloned(),
                 started: Some(Time(self.now)),
                 state: AttemptState::Running,
             });
@@ -289,7 +294,48 @@ fn failed_check_backs_off_and_heals() {
     world.check = None;
     world.run(120, &Report::failure(Fault::Denied, ""));
     assert!((8..15).contains(&world.jobs.len()), "{}", world.jobs.len());
-    assert_eq!(world.run(31, &found), "True NewestState");
+    assert_eq!(world.run(121, &found), "True NewestState");
+}
+
+/// Returns a world whose checks have failed for ten days, with the report of a good check. Its last check has just ended.
+fn failing() -> (World, Report) {
+    let mut world = World::new();
+    let found = world.save();
+    let mut hours_of_checks = Vec::new();
+    for hour in 0.. {
+        let before = world.jobs.len();
+        world.now += SignedDuration::from_mins(59);
+        assert_eq!(world.run(1, &Report::failure(Fault::WrongKey, "")), "False CheckFailed");
+        hours_of_checks.extend((world.jobs.len() > before).then_some(hour));
+        if hours_of_checks.last() >= Some(&240) {
+            break;
+        }
+        assert!(hour < 270, "a pause exceeds a day: {hours_of_checks:?}");
+    }
+    assert!(world.jobs.len() < 20, "checks in the hours {hours_of_checks:?}");
+    (world, found)
+}
+
+#[test]
+fn correction_ends_the_pause_of_a_day() {
+    let corrections: [fn(&mut World); 2] =
+        [|world| world.secrets = Some("second"), |world| world.read["region"] = json!("right")];
+    for correct in corrections {
+        let (mut world, found) = failing();
+        for secrets in [None, Some("first")] {
+            world.secrets = secrets;
+            assert_eq!(world.run(5, &found), "False CheckFailed");
+        }
+        correct(&mut world);
+        assert_eq!(world.run(1, &found), "True NewestState");
+    }
+}
+
+#[test]
+fn rotated_secret_repeats_no_good_check() {
+    let (mut world, found) = checked();
+    world.secrets = Some("second");
+    assert_eq!((world.run(5, &found).as_str(), world.jobs.len()), ("True NewestState", 1));
 }
 
 #[test]

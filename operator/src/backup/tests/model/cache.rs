@@ -44,6 +44,7 @@ impl World {
             runs: any().runs.clone(),
             cron_jobs: any().cron_jobs.clone(),
             archiver: any().archiver.clone(),
+            secret_version: cache[common].1.secret_version,
         })
     }
 }

@@ -29,10 +29,17 @@ pub(super) enum Invariant {
     FailureIsReported,
     /// A schedule without troubles deletes its old backups, and then writes nothing.
     Settles,
+    /// A lasting failure of deletions and verifications causes about one attempt a day, however many backups are due.
+    BacksOff,
+    /// A changed setting or Secret ends each pause. Without a change, the pause ends after a day.
+    PauseEnds,
 }
 
 /// A schedule settles within these rounds, because each round deletes a backup.
 const SETTLING_ROUNDS_MAX: usize = 60;
+const DAY_S: i64 = 24 * 3600;
+/// The rounds in each day of a lasting failure.
+const ROUNDS_PER_DAY: i64 = 8;
 
 impl World {
     fn expect(&mut self, invariant: Invariant, holds: bool) {
@@ -50,6 +57,7 @@ impl World {
 
     pub(super) fn check_new_job(&mut self, job: &Job) {
         self.history.push(format!("{} starts", job.name_any()));
+        self.started.push(command(job).to_owned());
         match command(job) {
             "save" => self.check_key(job::pod(job).unwrap()),
             "delete" => self.check_deletion(job::pod(job).unwrap()),
@@ -134,7 +142,7 @@ impl World {
 
     /// Stops the CronJobs' clock, and lets the operator finish its work.
     pub(super) fn check_settling(&mut self) {
-        self.wait_s(700);
+        self.wait_s(DAY_S);
         let mut is_busy = || {
             self.run_jobs();
             // A cache may hide work until it expires.
@@ -176,5 +184,66 @@ impl World {
         let conditions = self.objects.schedule.extended_status().added.conditions;
         let is_degraded = conditions.iter().any(|it| it.type_ == "Degraded" && it.status == "True");
         self.expect(Invariant::FailureIsReported, is_degraded);
+    }
+
+    /// Lets all deletions and verifications fail for days, and then ends the cause.
+    pub(super) fn check_back_off(&mut self) {
+        self.troubles.deletions_fail = true;
+        self.troubles.verifications_fail = true;
+        self.objects.schedule.released.spec.retention.keep_last = 1;
+        (0..5).for_each(|_| self.round());
+
+        // No further backup expires. Each expired backup gets its first attempt.
+        self.troubles.skips_saves = true;
+        for _ in 0..SETTLING_ROUNDS_MAX {
+            let before = self.count("delete");
+            (0..3).for_each(|_| self.round());
+            if self.count("delete") == before {
+                break;
+            }
+        }
+        self.pass_days(2);
+        self.started.clear();
+        self.pass_days(2);
+        let mut stores = Vec::new();
+        for store in self.objects.backups.iter().map(ExtendedBackup::store) {
+            stores.extend((!stores.contains(&store)).then_some(store));
+        }
+        // Two days have at most three attempts with each store, and with each of the two CronJobs.
+        let is_calm = self.count("delete") <= 3 * stores.len() && self.count("verify") <= 3 * 2;
+        self.expect(Invariant::BacksOff, is_calm);
+
+        self.troubles.deletions_fail = false;
+        self.troubles.verifications_fail = false;
+        match self.rng.u8(..3) {
+            0 => self.objects.secret_version += 1,
+            1 => self.change_job_settings(),
+            _ => self.wait_s(DAY_S),
+        }
+        // Each deletion takes up to three rounds.
+        let has_failure = |world: &Self| {
+            let mut deletions =
+                world.objects.runs.iter().filter(|run| command(&run.job) == "delete");
+            let mut cron_jobs = world.objects.cron_jobs.iter();
+            deletions.any(|run| run.has_failed())
+                || cron_jobs.any(|it| it.spec.suspend == Some(true))
+        };
+        for _ in 0..3 * SETTLING_ROUNDS_MAX {
+            if has_failure(self) {
+                self.round();
+            }
+        }
+        self.expect(Invariant::PauseEnds, !has_failure(self));
+    }
+
+    fn pass_days(&mut self, days: i64) {
+        for _ in 0..days * ROUNDS_PER_DAY {
+            self.wait_s(DAY_S / ROUNDS_PER_DAY);
+            (0..2).for_each(|_| self.round());
+        }
+    }
+
+    fn count(&self, command: &str) -> usize {
+        self.started.iter().filter(|started| *started == command).count()
     }
 }

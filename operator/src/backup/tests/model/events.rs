@@ -109,6 +109,11 @@ impl World {
         self.objects.cluster.as_mut().unwrap().spec.pods.image.tag = Some("0.4.0".to_owned());
     }
 
+    pub(super) fn change_job_settings(&mut self) {
+        let jobs = json!({"podTemplate": {"serviceAccountName": "may-delete"}});
+        self.objects.cluster.as_mut().unwrap().spec.jobs = typed(jobs);
+    }
+
     fn change(&mut self, spec: Value) {
         let mut schedule = json!(self.objects.schedule);
         merge(&mut schedule, json!({"spec": spec}));

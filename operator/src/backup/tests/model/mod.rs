@@ -29,8 +29,9 @@ fn run(seed: u64, mutant: Option<Mutant>, cache: Option<Cache>) -> Option<(Invar
     }
     if world.broken.is_none() {
         world.heal();
-        match seed % 2 {
-            0 => world.check_settling(),
+        match seed % 8 {
+            0 | 2 | 4 | 6 => world.check_settling(),
+            1 => world.check_back_off(),
             _ => world.check_lasting_failure(),
         }
     }
@@ -87,6 +88,9 @@ fn each_invariant_finds_its_mutant() {
         (Mutant::NeverSuspends, Invariant::NoPlaintext),
         (Mutant::HidesProblems, Invariant::FailureIsReported),
         (Mutant::AlwaysApplies, Invariant::Settles),
+        (Mutant::ForgetsFailures, Invariant::BacksOff),
+        (Mutant::NeverPausesVerification, Invariant::BacksOff),
+        (Mutant::IgnoresSecrets, Invariant::PauseEnds),
         (Mutant::ActsOnCache, Invariant::NewestStay),
     ] {
         let cache = || (mutant == Mutant::ActsOnCache).then(Cache::new);

@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 use quorate_proto::jobs::Fault;
@@ -12,6 +13,7 @@ use serde_json::{Value, json};
 use super::world::{Objects, World, command, typed};
 use crate::api::added::ExtendedBackup;
 use crate::api::keys::{APPLIED, ORIGIN, RESULT, VERIFIES_LABEL};
+use crate::backup::backoff::SecretVersions;
 use crate::backup::job;
 use crate::backup::observed::{
     ArchiverPod, CronJobs, HeldVolumes, Jobs, Observed, ObservedArchiver, ObservedBackup,
@@ -37,11 +39,14 @@ pub(super) enum Mutant {
     HidesProblems,
     AlwaysApplies,
     ActsOnCache,
+    ForgetsFailures,
+    NeverPausesVerification,
+    IgnoresSecrets,
 }
 
 impl Mutant {
     fn falsify(self, observed: &mut Observed) {
-        let Observed { schedule, backups, cluster, jobs, cron_jobs, .. } = observed;
+        let Observed { schedule, backups, cluster, jobs, cron_jobs, secrets, .. } = observed;
         let uid = cluster.as_ref().and_then(|cluster| cluster.uid());
         let keep_last = &mut schedule.released.spec.retention.keep_last;
         let saved = schedule.added.status.as_mut().and_then(|status| status.cluster.as_mut());
@@ -62,6 +67,13 @@ impl Mutant {
                     .iter_mut()
                     .for_each(|it| drop(it.object.annotations_mut().remove(APPLIED)));
             }
+            Self::ForgetsFailures => {
+                schedule.added.status.iter_mut().for_each(|status| status.conditions.clear());
+            }
+            Self::NeverPausesVerification => {
+                cron_jobs.verifies.iter_mut().for_each(|found| found.gap_s = Some(1 << 20));
+            }
+            Self::IgnoresSecrets => secrets.0.clear(),
             _ => {}
         }
         for backup in backups {
@@ -100,9 +112,11 @@ fn patch<T: Serialize + DeserializeOwned>(part: &mut T, patch: &Value) {
 }
 
 impl Objects {
-    fn cron_job(&self, name: &str) -> Option<ObservedCronJob> {
-        let object = self.cron_jobs.iter().find(|it| it.name_any() == name)?.clone();
-        Some(ObservedCronJob { object, warning: None, gap_s: Some(1 << 20) })
+    /// No CronJob counts as late, because the world runs their Jobs at random.
+    fn cron_job(&self, name: &str, now: Timestamp) -> Option<ObservedCronJob> {
+        let mut object = self.cron_jobs.iter().find(|it| it.name_any() == name)?.clone();
+        object.status.get_or_insert_default().last_schedule_time = Some(Time(now));
+        Some(ObservedCronJob { object, warning: None, gap_s: Some(60) })
     }
 
     fn observe(&self, now: Timestamp) -> Observed {
@@ -131,6 +145,7 @@ impl Objects {
         });
         let surroundings =
             Surroundings { key_version: Some("1".to_owned()), pod, ..Default::default() };
+        let version = |name: &str| (name.to_owned(), Some(self.secret_version.to_string()));
         Observed {
             awaits_service: false,
             extended_cluster: None,
@@ -139,15 +154,16 @@ impl Objects {
             cluster: cluster.clone(),
             jobs,
             cron_jobs: CronJobs {
-                saves: self.cron_job("nightly"),
-                verifies: self.cron_job("nightly-verify"),
-                verifies_archive: self.cron_job("nightly-verify-all"),
+                saves: self.cron_job("nightly", now),
+                verifies: self.cron_job("nightly-verify", now),
+                verifies_archive: self.cron_job("nightly-verify-all", now),
             },
             archiver: ObservedArchiver {
                 deployment: Ok(archiver.clone()),
                 surroundings: Ok(surroundings),
             },
             held_volumes: HeldVolumes::default(),
+            secrets: SecretVersions(["s3", "a", "b"].map(version).into()),
         }
     }
 
@@ -223,7 +239,7 @@ impl World {
     /// Follows `schedule::keep`. Returns whether it has written anything, or `None` if the operator was stopped.
     fn reconcile_schedule(&mut self) -> Option<bool> {
         let (schedule, mut answers) = (self.objects.schedule.clone(), Vec::new());
-        let saves = self.objects.cron_job("nightly").map(|found| found.object);
+        let saves = self.objects.cron_job("nightly", self.now).map(|found| found.object);
         let problem = self.execute(&mut answers, |answers| {
             rules::precaution(&schedule, saves.as_ref(), answers)
         })?;
@@ -357,8 +373,9 @@ impl World {
                 .cron_jobs
                 .extract_if(.., |it| it.metadata.name == metadata.name)
                 .next();
+            let status = old.as_ref().and_then(|old| old.status.clone());
             keep_identity(&mut metadata, old.map(|old| old.metadata));
-            let cron_job = CronJob { metadata, ..typed(manifest) };
+            let cron_job = CronJob { metadata, status, ..typed(manifest) };
             let pod =
                 cron_job.spec.job_template.spec.as_ref().unwrap().template.spec.as_ref().unwrap();
             self.check_archive(job::flag(pod, job::ARCHIVE_FLAG));

@@ -39,6 +39,8 @@ pub(super) struct World {
     pub(super) mutant: Option<Mutant>,
     pub(super) broken: Option<Invariant>,
     pub(super) history: Vec<String>,
+    /// The command of each Job that has started.
+    pub(super) started: Vec<String>,
 }
 
 #[derive(Clone)]
@@ -50,6 +52,8 @@ pub(super) struct Objects {
     pub(super) runs: Vec<Run>,
     pub(super) cron_jobs: Vec<CronJob>,
     pub(super) archiver: Option<Deployment>,
+    /// The resource version of all Secrets.
+    pub(super) secret_version: u32,
 }
 
 /// The state of a cluster's keys.
@@ -78,6 +82,9 @@ pub(super) struct Troubles {
     pub(super) refused: Option<Kind>,
     pub(super) target_denies: bool,
     pub(super) deletions_fail: bool,
+    pub(super) verifications_fail: bool,
+    /// The time of the next backup does not come.
+    pub(super) skips_saves: bool,
     pub(super) pods_are_stuck: bool,
 }
 
@@ -99,13 +106,21 @@ impl World {
             "verify": rng.bool().then(|| json!({"schedule": "* * * * *"})),
             "continuous": (rng.u8(..3) == 0).then(|| json!({})),
             "immediate": rng.bool(),
-            "target": {"s3": {"bucket": "a"}},
+            "target": {"s3": {"bucket": "a", "credentialsSecretRef": {"name": "s3"}}},
         }}));
         let (backups, runs, cron_jobs) = Default::default();
         let mut world = Self {
             rng,
             now: Timestamp::from_second(1_800_000_000).unwrap(),
-            objects: Objects { schedule, cluster: None, backups, runs, cron_jobs, archiver: None },
+            objects: Objects {
+                schedule,
+                cluster: None,
+                backups,
+                runs,
+                cron_jobs,
+                archiver: None,
+                secret_version: 1,
+            },
             cache,
             data: Data::default(),
             files: BTreeMap::new(),
@@ -115,6 +130,7 @@ impl World {
             mutant,
             broken: None,
             history: Vec::new(),
+            started: Vec::new(),
         };
         world.recreate_schedule();
         world.create_empty_cluster();
@@ -174,7 +190,10 @@ impl World {
     fn start_due_jobs(&mut self) {
         for at in 0..self.objects.cron_jobs.len() {
             // Verifications are rarer than backups.
-            let is_due = self.objects.cron_jobs[at].name_any() == "nightly" || self.one_in(4);
+            let is_due = match self.objects.cron_jobs[at].name_any() == "nightly" {
+                true => !self.troubles.skips_saves,
+                false => self.one_in(4),
+            };
             let cron_job = &self.objects.cron_jobs[at];
             let is_active = |run: &Run| {
                 run.outcome.end.is_none() && belongs_to(&run.job, &cron_job.uid().unwrap())
@@ -203,6 +222,13 @@ impl World {
                 true => Outcome::read(&job, &[], Some("no node fits".to_owned()), self.now),
                 false => self.finish(&mut job),
             };
+            if outcome.end == Some("Complete") {
+                let owns = |owner: &&mut CronJob| belongs_to(&job, &owner.uid().unwrap());
+                if let Some(owner) = self.objects.cron_jobs.iter_mut().find(owns) {
+                    owner.status.get_or_insert_default().last_successful_time =
+                        Some(Time(self.now));
+                }
+            }
             self.objects.runs[at] = Run { job, outcome };
         }
     }
@@ -218,6 +244,9 @@ impl World {
             _ if self.mishap(12) => Report::failure(Fault::Other, "timeout"),
             "save" => self.save(job, &location, is_released, loses_pod),
             "delete" => self.delete_file(&location),
+            "verify" if self.troubles.verifications_fail => {
+                Report::failure(Fault::Other, "no space left on device")
+            }
             "status" if !is_released => Report::default(),
             "verify" if !location.ends_with(".db") || self.files.contains_key(&location) => {
                 Report::default()

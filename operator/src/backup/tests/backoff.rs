@@ -1,0 +1,86 @@
+//! Scripts for the pauses after failed Jobs. The model test counts the attempts of a lasting failure.
+
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use serde_json::{Value, json};
+
+use super::{LONG_AGO, SCHEDULES, Site, assert_says, key};
+
+impl Site {
+    async fn change_secret(&self, name: &str, version: &str) {
+        self.kube
+            .create("secrets", json!({"metadata": {"name": name, "resourceVersion": version}}));
+        self.settle().await;
+    }
+
+    fn job_uid(&self, name: &str) -> Value {
+        self.kube.get("jobs", name)["metadata"]["uid"].clone()
+    }
+
+    fn is_suspended(&self, cron_job: &str) -> bool {
+        self.kube.get("cronjobs", cron_job)["spec"]["suspend"] == true
+    }
+
+    /// Lets a verification fail, long after the last success of its CronJob.
+    async fn fail_verification(&self, cron_job: &str, job: &str, report: Value) {
+        self.kube.patch("cronjobs", cron_job, json!({"status": {"lastSuccessfulTime": LONG_AGO}}));
+        self.start(cron_job, job);
+        self.end(job, 1, &report.to_string()).await;
+    }
+}
+
+fn failure(fault: &str) -> Value {
+    json!({"report": 1, "fault": fault, "message": "error: the cause"})
+}
+
+#[tokio::test]
+async fn changed_secret_ends_the_pause_of_deletions() {
+    let site = Site::new(key("age")).await;
+    site.save("old").await;
+    site.save("new").await;
+    for (secret, version) in [("s3", "7"), ("age", "8")] {
+        let failed = site.job_uid("old-delete");
+        site.end("old-delete", 1, "403 Forbidden").await;
+        let mut conditions = site.status()["conditions"].take();
+        conditions[1]["lastTransitionTime"] = json!(LONG_AGO);
+        site.kube.patch(SCHEDULES, "nightly", json!({"status": {"conditions": conditions}}));
+        let created = Timestamp::now() - SignedDuration::from_hours(23);
+        site.kube.patch("jobs", "old-delete", json!({"metadata": {"creationTimestamp": created}}));
+        site.change_secret("unrelated", version).await;
+        assert_eq!(site.job_uid("old-delete"), failed, "a lasting failure pauses for a day");
+        site.change_secret(secret, version).await;
+        assert!(site.job_uid("old-delete").is_string() && site.job_uid("old-delete") != failed);
+    }
+}
+
+#[tokio::test]
+async fn frequent_verification_pauses_until_a_correction() {
+    let site = Site::new(json!({"verify": {"schedule": "0 * * * *"}})).await;
+    site.kube.patch(SCHEDULES, "nightly", json!({"status": {"continuous": {"to": LONG_AGO}}}));
+    site.save("first").await;
+    for cron_job in ["nightly-verify", "nightly-verify-all"] {
+        site.fail_verification(cron_job, &format!("{cron_job}-1"), failure("Denied")).await;
+        site.save(&format!("after-{cron_job}")).await;
+        assert!(site.is_suspended(cron_job) && !site.is_suspended("nightly"));
+        assert_says(&site.status()["conditions"][1]["message"], "pauses until");
+        site.change_secret("s3", cron_job).await;
+        assert!(!site.is_suspended(cron_job));
+    }
+}
+
+#[tokio::test]
+async fn corrupt_backup_delays_no_later_verification() {
+    let site = Site::new(json!({"verify": {"schedule": "0 * * * *"}})).await;
+    site.save("corrupt").await;
+    site.fail_verification("nightly-verify", "hourly", failure("Defects")).await;
+    assert!(site.is_suspended("nightly-verify"));
+    site.save("good").await;
+    assert!(!site.is_suspended("nightly-verify"));
+}
+
+#[tokio::test]
+async fn daily_verification_never_pauses() {
+    let site = Site::new(json!({"verify": {"schedule": "0 5 * * *"}})).await;
+    site.save("first").await;
+    site.fail_verification("nightly-verify", "daily", failure("Denied")).await;
+    assert!(!site.is_suspended("nightly-verify"));
+}
