@@ -3,7 +3,7 @@
 //! A survey notes each object that is offline or denied, and fails as a whole after any other error. So an empty result
 //! proves an empty target.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Deserialize;
@@ -66,13 +66,15 @@ impl Survey {
         mut files: Vec<FileEntry>,
     ) -> Result<(), LocationError> {
         files.sort_by_cached_key(|file| (file.modified_ms, file.name.clone()));
-        let names: &HashSet<&str> = &files.iter().map(|file| &*file.name).collect();
+        let names: &HashMap<&str, _> = &files.iter().map(|file| (&*file.name, file)).collect();
         let reads = stream::iter(&files).map(|file| async move {
-            let has_manifest = names.contains(&*format!("{}.json", file.name));
+            let manifest = names.get(&*format!("{}.json", file.name)).copied();
             match file.name.strip_suffix(".json").filter(|name| name.ends_with(".db")) {
-                Some(name) if !names.contains(name) => read_lone_manifest(folder, file, name).await,
-                _ if file.name.ends_with(".db") || has_manifest => {
-                    read_snapshot(folder, file).await
+                Some(name) if !names.contains_key(name) => {
+                    read_lone_manifest(folder, file, name).await
+                }
+                _ if file.name.ends_with(".db") || manifest.is_some() => {
+                    read_snapshot(folder, file, manifest).await
                 }
                 _ => Ok(SnapshotFacts::default()),
             }
@@ -238,13 +240,22 @@ async fn read_lone_manifest(
 }
 
 /// Describes a snapshot by its manifest. Returns no backup if the file was deleted since the listing.
-async fn read_snapshot(folder: &Folder, file: &FileEntry) -> Result<SnapshotFacts, LocationError> {
+async fn read_snapshot(
+    folder: &Folder,
+    file: &FileEntry,
+    manifest: Option<&FileEntry>,
+) -> Result<SnapshotFacts, LocationError> {
     let path = format!("{}.json", file.name);
     let listed = Backup::unknown(&file.name, file);
     let mut facts = SnapshotFacts::default();
     match read(folder, &path, RECORD_BYTES_MAX).await? {
         Read::Found(bytes) => {
             facts.backup = describe(&listed, Some(file.size_bytes), &bytes);
+            if let Some(manifest) = manifest.filter(|_| facts.backup.is_some())
+                && folder.has_replaced(file, manifest, &bytes).await
+            {
+                facts.backup = None;
+            }
             if facts.backup.is_some() {
                 return Ok(facts);
             }
