@@ -28,8 +28,8 @@ const CREATOR: &str = "quorate ";
 pub(super) const MANIFEST_BYTES_MAX: u64 = 64 << 10;
 /// A restore waits this long for a manifest, which can only add a warning.
 const MARK_WAIT_MAX: Duration = Duration::from_secs(10);
-/// A save in Google Cloud Storage, and a copy of a whole bucket, may store a snapshot this long after its manifest.
-const COPY_LAG_MS_MAX: i64 = 60 * 60 * 1000;
+/// A save in Google Cloud Storage may complete its snapshot this long after the manifest.
+const UPLOAD_MS_MAX: i64 = 60 * 1000;
 
 /// The facts of a manifest that the stored bytes do not show.
 #[derive(Clone, Debug)]
@@ -163,6 +163,7 @@ impl Folder {
     /// Returns whether a listed snapshot is proven to be another file than its manifest describes.
     ///
     /// The proof reads the whole snapshot. So it is sought only for a snapshot that was written after its manifest.
+    /// A listing downloads only marked snapshots, because a change of the storage class rewrites all objects.
     pub(crate) async fn has_replaced(
         &self,
         snapshot: &FileEntry,
@@ -170,12 +171,14 @@ impl Folder {
         content: &[u8],
     ) -> bool {
         let Ok(content) = serde_json::from_slice::<Value>(content) else { return false };
-        let is_suspect =
-            self.is_written_later(&snapshot.name, &manifest.name).unwrap_or_else(|| {
-                let is_marked = Marks::of(&content) != Marks::default();
-                let lag_ms = snapshot.modified_ms.saturating_sub(manifest.modified_ms);
-                lag_ms > COPY_LAG_MS_MAX || is_marked && lag_ms >= 0
-            });
+        let lag_ms = snapshot.stored_by_ms.saturating_sub(manifest.stored_by_ms);
+        let is_marked = Marks::of(&content) != Marks::default();
+        let is_suspect = match self.is_written_later(&snapshot.name, &manifest.name) {
+            // A change of the owner, as by `fsGroup`, also counts as a write, but keeps the time of the content.
+            Some(is_later) => is_later && (is_marked || lag_ms > 0),
+            None if self.to_string().starts_with("gs://") => is_marked && lag_ms > UPLOAD_MS_MAX,
+            None => is_marked && lag_ms >= 0,
+        };
         if !is_suspect {
             return false;
         }
