@@ -18,6 +18,7 @@ pub mod restore;
 pub mod security;
 pub(crate) mod times;
 pub mod user;
+pub(crate) mod yaml;
 
 pub use crds::crds;
 pub use keys::{

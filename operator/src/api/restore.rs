@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::cluster::{Archive, FromBackup};
 use super::encryption::AddedSource;
 use super::extended::Extended;
+use super::yaml;
 
 /// The value of the annotation [`RESTORE`](super::keys::RESTORE). Its source has the fields of `bootstrap.fromBackup`.
 #[derive(Serialize, Deserialize, Clone, Debug)]
@@ -28,8 +29,7 @@ pub(crate) struct RestoreRequest {
 impl RestoreRequest {
     /// Reads JSON or YAML. The API server checks no annotation, so this applies the rules of `bootstrap.fromBackup`.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let written: Value = serde_saphyr::from_str(text)
-            .map_err(|error| error.to_string().lines().next().unwrap_or_default().to_owned())?;
+        let written = yaml::document(text).map_err(|error| error.to_string())?;
         let request = Self::deserialize(&written).map_err(|error| error.to_string())?;
         // A mistyped `toTime` would otherwise restore the newest state.
         if let Some(field) = unknown_field(&written, &serde_json::json!(request)) {

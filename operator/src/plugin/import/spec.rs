@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::source::Survey;
+use crate::api::yaml;
 use crate::plugin::error::{Result, fail};
 use crate::plugin::text::ValueExt as _;
 
@@ -14,7 +15,7 @@ pub(crate) const SIZE_DEFAULT: &str = "8Gi";
 
 /// Returns the spec of a manifest's only object, with its labels and annotations.
 pub(super) fn parse_manifest(text: &str, name: &str) -> Result<Value> {
-    let manifest: Value = serde_saphyr::from_str(text.trim_start_matches('\u{feff}'))
+    let manifest = yaml::document(text)
         .or_else(|error| fail(format!("--filename needs one QuorateCluster: {error}")))?;
     let is_map =
         |pointer: &&str| manifest.at(pointer).is_object() || manifest.at(pointer).is_null();

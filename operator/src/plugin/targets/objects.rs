@@ -8,6 +8,7 @@ use crate::api::added::{ExtendedBackup, ExtendedSchedule};
 use crate::api::backup::Target;
 use crate::api::encryption::{Encryption, Store};
 use crate::api::keys::{self, IMPORT};
+use crate::api::yaml;
 use crate::plugin::error::{Result, fail};
 use crate::plugin::import::SIZE_DEFAULT;
 use crate::plugin::kinds::{API_VERSION, Kind as _, OfCluster as _};
@@ -64,12 +65,8 @@ impl KnownTarget {
 impl Objects {
     /// Reads YAML documents or a `List`, and skips all other kinds. A cluster without a name gets `name`.
     pub(crate) fn parse(text: &str, name: Option<&str>) -> Result<Self> {
-        let documents: Vec<Value> =
-            serde_saphyr::from_multiple(text.trim_start_matches('\u{feff}')).or_else(|error| {
-                // The further lines quote the file, which may have Secrets.
-                let error = error.to_string();
-                fail(format!("--filename is no YAML: {}", error.lines().next().unwrap_or_default()))
-            })?;
+        let documents = yaml::documents(text)
+            .or_else(|error| fail(format!("--filename is no YAML: {error}")))?;
         let manifests = documents.iter().flat_map(|it| it.items("/items").iter().chain([it]));
         let mut objects = Self::default();
         for manifest in manifests {
@@ -176,7 +173,7 @@ spec:
   bootstrap:
     fromNewest: {target: {s3: {bucket: b, prefix: /p/}}}
     fromBackup: {snapshot: {name: s, target: {volumeClaim: {name: old}}}}
-status: {clusterID: a}
+status: {clusterID: a, forecast: {settings: 35e1280281}}
 ---
 kind: List
 items:
