@@ -184,7 +184,7 @@ impl ExtendedSchedule {
 pub(crate) struct AddedScheduleStatus {
     /// The generation of the spec that this status describes.
     pub(crate) observed_generation: Option<i64>,
-    /// `Ready` if the schedule can work with its settings. `Degraded` names all its problems.
+    /// `Ready` if the schedule can work with its settings. `Degraded` names all its problems. `SaveFailed` appears after a failed backup.
     pub(crate) conditions: Vec<Condition>,
     /// The latest check of the target.
     pub(crate) target_check: Option<TargetCheck>,

@@ -13,6 +13,9 @@ use crate::api::added::{ExtendedCluster, ExtendedSchedule};
 use crate::api::backup::Target;
 use crate::api::bootstrap::{ForecastReason, ForecastStatus, FromNewest, RECOVERABLE};
 
+/// A schedule has this condition only while its latest backup is a failure.
+pub(super) const SAVE_FAILED: &str = "SaveFailed";
+
 /// Returns the result of a check with the end of a schedule's archive, if that end is later and would come back.
 pub(crate) fn advanced(
     result: &ForecastStatus,
@@ -71,6 +74,11 @@ pub(crate) fn patch(cluster: &ExtendedCluster, schedule: &ExtendedSchedule) -> O
 pub(crate) fn cannot_save(conditions: &[Condition]) -> bool {
     let is_fatal = |reason: &str| matches!(reason, "SpecRefused" | "CronJobFails" | "TargetFails");
     conditions.iter().any(|found| found.type_ == "Ready" && is_fatal(&found.reason))
+}
+
+/// Returns whether the latest backup of a schedule has failed. The check of a target only reads, so it may still pass.
+pub(crate) fn has_failed_save(conditions: &[Condition]) -> bool {
+    conditions.iter().any(|found| found.type_ == SAVE_FAILED)
 }
 
 /// Describes a target for people.

@@ -3,7 +3,7 @@
 //! `Ready` says that the schedule can work with its current settings. `Degraded` also covers the past, such as a failed
 //! backup. So a tool that waits for `Ready` accepts corrected settings before the next run.
 //!
-//! Each pass derives both conditions anew, at least once a minute. A pass that cannot read denies `Ready`.
+//! Each pass derives all conditions anew, at least once a minute. A pass that cannot read denies `Ready`.
 //!
 //! | evidence | void after | expires |
 //! |---|---|---|
@@ -11,10 +11,12 @@
 //! | the CronJobs and the archiver's Deployment exist | any change, which a watch reports | with the next pass |
 //! | the archiver's `/status` | a change of the archive or the image | after a minute; 90 s of silence are a problem |
 //! | for `Degraded`, a failed save, verification or deletion | the next success of that kind | never |
+//! | for `SaveFailed`, the latest backup has failed | the next success | never |
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 
+use super::forecast::SAVE_FAILED;
 use crate::api::added::{AddedScheduleStatus, ExtendedSchedule};
 use crate::api::backup::ScheduleStatus;
 use crate::api::extended::Extended;
@@ -32,6 +34,8 @@ pub(super) struct Health {
     problems: Vec<String>,
     /// The message of a schedule without a problem.
     pub(super) remarks: Vec<String>,
+    /// The failure of the latest backup, which the forecast of the cluster needs apart from other problems.
+    pub(super) failed_save: Option<String>,
     /// Whether a user has suspended the schedule, or hibernated its cluster.
     pub(super) is_suspended: bool,
 }
@@ -110,9 +114,13 @@ impl Health {
         };
         let is_degraded = !self.problems.is_empty();
         let summary = if is_degraded { "ScheduleFails" } else { "NoProblem" };
-        vec![
+        let mut conditions = vec![
             condition("Ready", self.is_ready(), reason, message),
             condition("Degraded", is_degraded, summary, &self.problems.join(ALSO)),
-        ]
+        ];
+        if let Some(failure) = &self.failed_save {
+            conditions.push(condition(SAVE_FAILED, true, "BackupFailed", failure));
+        }
+        conditions
     }
 }

@@ -39,7 +39,7 @@ use crate::api::cluster::QuorateCluster;
 use crate::api::keys::{ARCHIVER_LABEL, CLUSTER_LABEL, RESULT, SCHEDULE_LABEL};
 use crate::api::quota::QuorateQuota;
 use crate::api::user::QuorateUser;
-use crate::backup::forecast::cannot_save;
+use crate::backup::forecast::{cannot_save, has_failed_save};
 use crate::cache::Changed;
 use crate::context::Context;
 use crate::queue::{Key, Queue};
@@ -187,6 +187,7 @@ fn change_of_schedule(schedule: &LinkedSchedule) -> u64 {
     hash((
         change_by_user(schedule),
         cannot_save(&conditions),
+        has_failed_save(&conditions),
         archive.to.is_some(),
         archive.is_lagging(),
     ))

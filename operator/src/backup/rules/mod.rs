@@ -170,7 +170,8 @@ fn keep(draft: &mut Draft, mut backups: Vec<ExtendedBackup>, lineage: Option<&Li
     let problem = cron_jobs::apply(draft, &desired, observed.cron_jobs.saves.as_ref());
     draft.health.fail("CronJobFails", problem);
     draft.health.warn(unrecorded);
-    draft.health.warn(records::held_save(&backups).or_else(|| records::failed_save(&own)));
+    draft.health.failed_save = records::failed_save(&own);
+    draft.health.warn(records::held_save(&backups).or(draft.health.failed_save.clone()));
     if !schedule.spec.suspend {
         check::keep(draft, cluster, &own);
         cron_jobs::start_first(draft, &desired, cluster, &own);

@@ -42,6 +42,18 @@ async fn advice_about_a_key_names_the_secret() {
 }
 
 #[tokio::test]
+async fn failed_save_shows_until_the_next_success() {
+    let site = Site::new(json!({})).await;
+    site.start("nightly", "first");
+    site.end("first", 1, "the bucket is full").await;
+    let condition = &site.status()["conditions"][2];
+    assert_eq!(condition["type"], "SaveFailed");
+    assert_says(&condition["message"], "the bucket is full");
+    site.save("second").await;
+    assert_eq!(site.status()["conditions"][2], json!(null));
+}
+
+#[tokio::test]
 async fn plaintext_beside_encrypted_backups_warns() {
     let site = Site::new(key("age")).await;
     for (name, mut spec, bucket) in

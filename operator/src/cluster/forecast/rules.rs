@@ -17,6 +17,7 @@
 //! |---|---|---|
 //! | a check has read this cluster's state | a change of `settings` | after 26 hours; the next check starts after 24 |
 //! | a schedule writes to the target | its suspension, deletion, move or refusal | never, because a watch reports these |
+//! | without an archiver, its latest backup has not failed | a failed backup | never, because a watch reports that |
 //! | its archiver, if any, reports a recent end | a failure to keep the archiver | at a lag of two minutes, measured each minute |
 //!
 //! A hibernated cluster takes no writes, and needs only the first row. The revision follows the archive by [`advanced`].
@@ -43,7 +44,7 @@ use crate::api::bootstrap::{
 };
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::{AFTER_BACKUPS, FORECASTS_LABEL, TEMPLATE_LABEL};
-use crate::backup::forecast::{address, advanced, cannot_save};
+use crate::backup::forecast::{address, advanced, cannot_save, has_failed_save};
 use crate::backup::{job, settings};
 use crate::cluster::bootstrap::{self, AttemptState, inert, place};
 use crate::cluster::desired::{Cluster, map};
@@ -262,11 +263,7 @@ impl Facts<'_> {
             return None;
         }
         if let Some(schedule) = self.running().next() {
-            let writers = self.running().filter(|schedule| self.writes_to_target(schedule));
-            if writers
-                .map(ExtendedSchedule::extended_status)
-                .all(|status| cannot_save(&status.added.conditions))
-            {
+            if self.running().filter(|schedule| self.writes_to_target(schedule)).all(is_failing) {
                 let problem = format!(
                     "new writes would be lost, because the schedule {} fails",
                     schedule.name_any()
@@ -427,6 +424,12 @@ impl Facts<'_> {
             _ => (Reason::NewestState, found),
         }
     }
+}
+
+/// Returns whether a schedule stores no new writes. An archive stores them without backups, and is judged by its lag.
+fn is_failing(schedule: &ExtendedSchedule) -> bool {
+    let conditions = &schedule.extended_status().added.conditions;
+    cannot_save(conditions) || (has_failed_save(conditions) && schedule.spec.continuous.is_none())
 }
 
 fn listed(cluster: &OtherCluster) -> ListedCluster {

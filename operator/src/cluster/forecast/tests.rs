@@ -27,7 +27,8 @@ struct World {
     archive: Value,
     status: ExtendedClusterStatus,
     check: Option<Check>,
-    schedule_reason: &'static str,
+    /// The type and the reason of the schedule's only condition.
+    schedule_condition: (&'static str, &'static str),
     /// The arguments of each Job so far.
     jobs: Vec<Value>,
     now: Timestamp,
@@ -51,7 +52,7 @@ impl World {
             read,
             is_suspended: Some(false),
             archive: Value::Null,
-            schedule_reason: "Scheduled",
+            schedule_condition: ("Ready", "Scheduled"),
             status,
             check: None,
             jobs: Vec::new(),
@@ -62,11 +63,13 @@ impl World {
     fn schedule(&self) -> Option<ExtendedSchedule> {
         let suspend = self.is_suspended?;
         let saved = self.status.last_backup.as_ref().map(|backup| &backup.time);
-        let ready = json!({"type": "Ready", "reason": self.schedule_reason, "lastTransitionTime": self.now});
+        let (type_, reason) = self.schedule_condition;
+        let condition = json!({"type": type_, "reason": reason, "lastTransitionTime": self.now});
+        let continuous = self.archive.is_object().then(|| json!({}));
         Some(typed(json!({
             "metadata": {"name": "nightly"},
-            "spec": {"clusterRef": {"name": "demo"}, "schedule": "", "suspend": suspend, "target": {"s3": self.written}},
-            "status": {"lastSuccess": saved, "continuous": self.archive, "cluster": {"id": "c1"}, "conditions": [ready]},
+            "spec": {"clusterRef": {"name": "demo"}, "schedule": "", "suspend": suspend, "target": {"s3": self.written}, "continuous": continuous},
+            "status": {"lastSuccess": saved, "continuous": self.archive, "cluster": {"id": "c1"}, "conditions": [condition]},
         })))
     }
 
@@ -206,9 +209,20 @@ fn refused_schedule_ends_the_promise() {
     for (reason, expected) in
         [("CronJobFails", "False NoSchedule"), ("Scheduled", "True NewestState")]
     {
-        world.schedule_reason = reason;
+        world.schedule_condition = ("Ready", reason);
         assert_eq!(world.turn(), expected);
     }
+}
+
+#[test]
+fn only_an_archive_excuses_a_failed_save() {
+    let (mut world, found) = checked();
+    world.schedule_condition = ("SaveFailed", "BackupFailed");
+    assert_eq!(world.turn(), "True NewestState");
+    world.archive = Value::Null;
+    assert_eq!(world.run(1, &found), "False NoSchedule");
+    world.schedule_condition = ("Ready", "Scheduled");
+    assert_eq!(world.turn(), "True NewestState");
 }
 
 #[test]
