@@ -79,10 +79,15 @@ struct Query {
     accept: Option<HeaderValue>,
 }
 
+/// Returns whether the response to a request is an endless stream of changes.
+pub(crate) fn is_watch(request: &Request<Body>) -> bool {
+    request.uri().query().is_some_and(|query| query.contains("watch=true"))
+}
+
 impl Query {
     fn of(request: &Request<Body>) -> Option<Self> {
         let parameters = request.uri().query().unwrap_or_default();
-        let is_read = request.method() == Method::GET && !parameters.contains("watch=true");
+        let is_read = request.method() == Method::GET && !is_watch(request);
         is_read.then(|| Self {
             path: request.uri().path().to_owned(),
             parameters: parameters.to_owned(),

@@ -457,7 +457,7 @@ mod tests {
         let changes = [user("c", late), user("d", usual)]
             .map(|user| json!({"type": "ADDED", "object": user}).to_string() + "\n");
         let server = tower::service_fn(move |request: http::Request<Body>| {
-            let is_watch = request.uri().to_string().contains("watch=true");
+            let is_watch = crate::cache::is_watch(&request);
             let body = if is_watch { changes.concat() } else { list.clone() };
             async { Ok::<_, std::io::Error>(http::Response::new(Body::from(body.into_bytes()))) }
         });

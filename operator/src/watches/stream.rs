@@ -19,8 +19,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::times::AnyTime;
 use crate::context::Context;
-use crate::metrics;
 use crate::queue::jittered;
+use crate::{cache, metrics};
 
 const WATCH_SECONDS: u32 = 35;
 /// The time for the start of a watch. After [`WATCH_SECONDS`], `kube` would try again without an error.
@@ -125,7 +125,7 @@ async fn send(
     request: Request<Body>,
     failing: IntGauge,
 ) -> kube::Result<Response<Body>> {
-    let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
+    let is_watch = cache::is_watch(&request);
     let response = async {
         let response = server.send(request).await?;
         if is_watch && response.status().is_success() {
@@ -168,7 +168,7 @@ mod tests {
         let began = Instant::now();
         let server = tower::service_fn(move |request: Request<Body>| {
             let second = began.elapsed().as_secs();
-            let is_watch = request.uri().to_string().contains("watch=true");
+            let is_watch = cache::is_watch(&request);
             let seen = &mut *shared.lock().unwrap();
             if is_watch { &mut seen.watches_s } else { &mut seen.lists_s }.push(second);
             let (delay_s, code) = if is_watch { (NEVER, 200) } else { list(second) };
