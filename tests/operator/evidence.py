@@ -12,7 +12,7 @@ from typing import Any
 
 from backups import change, condition
 from continuous import keys
-from kube import Failure, apply, check, conditions, get, kubectl, patch, ready, until
+from kube import Failure, apply, check, conditions, get, kubectl, patch, ready, uids, until
 from observer.checker import FORECAST_SECONDS_MAX, OBJECT_SECONDS_MAX, warnings_of
 from quotas import quota
 from security import AUTH, TLS, manifest
@@ -57,7 +57,7 @@ def settle(name: str) -> None:
 
 class EvidenceScenarios:
     def lost_objects(self: Any) -> None:
-        """With 20 users, the deleted Secret of a user returns within 90 s. So does the ConfigMap of the quotas."""
+        """With 20 users, the deleted Secret of a user returns within 90 s. So do the quotas, also before a member restarts."""
         name = "crowd"
         users = [f"{name}-user-{number:02}" for number in range(20)]
         items = [manifest("QuorateUser", user, name, secretName=user) for user in users]
@@ -74,6 +74,14 @@ class EvidenceScenarios:
             kubectl("wait", "--for=condition=Enforced", "--timeout=110s", f"qq/{name}")
             kubectl("delete", "configmap", f"{name}-quotas")
             within(OBJECT_SECONDS_MAX, "the ConfigMap returns", lambda: get("configmap", f"{name}-quotas"))
+
+            # A kubelet mounts the file only if it exists at the start of the pod.
+            former = uids(name)
+            kubectl("delete", "configmap", f"{name}-quotas")
+            kubectl("delete", "pod", f"{name}-0", "--wait=false")
+            until(30, "the pod has a successor", lambda: uids(name) not in ({}, former))
+            check(kubectl("get", "configmap", f"{name}-quotas", "--ignore-not-found"), "the member starts without its quotas")
+            ready(name)
 
     def quiet_scaling(self: Any) -> None:
         """A cluster grows from one member to three and shrinks again, in the phase `Scaling` and without a warning."""

@@ -303,6 +303,14 @@ fn of_child(child: &impl Resource) -> Wakes {
     Vec::from_iter(by_label(child, CLUSTER_LABEL, Target::Cluster))
 }
 
+/// No watch reports a deleted quota file, and the successor of a pod would start without quotas.
+fn of_member_pod(pod: &impl Resource) -> Wakes {
+    let is_terminating = pod.meta().deletion_timestamp.is_some();
+    let mut wakes = of_child(pod);
+    wakes.extend(by_label(pod, CLUSTER_LABEL, Target::Quotas).filter(|_| is_terminating));
+    wakes
+}
+
 fn of_job(job: &PartialObjectMeta<Job>) -> Wakes {
     let owners = job.owner_references().iter().filter(|it| it.kind == QuorateBackup::kind(&()));
     let backups = owners.map(|owner| (Target::Backup, owner.name.clone()));
@@ -354,7 +362,7 @@ impl Watches<'_> {
     }
 
     async fn member_pods(&self) {
-        let mut tracker = Tracker::new(any_change, of_child);
+        let mut tracker = Tracker::new(any_change, of_member_pod);
         let mut events = pin!(events::<PartialObjectMeta<Pod>>(self.context, Some(CLUSTER_LABEL)));
         while let Some(event) = events.next().await {
             // After a takeover, all clusters wait for their first pass. A pod that changes meanwhile may have failed.
@@ -486,6 +494,17 @@ mod tests {
         };
         assert_eq!(fingerprint(1, "True"), fingerprint(2, "True"));
         assert_ne!(fingerprint(1, "True"), fingerprint(2, "False"));
+    }
+
+    #[test]
+    fn terminating_pod_also_wakes_the_quotas() {
+        let metadata = json!({"labels": {CLUSTER_LABEL: "demo"}});
+        let mut pod: Pod = serde_json::from_value(json!({"metadata": metadata})).unwrap();
+        let quotas = (Target::Quotas, "demo".to_owned());
+        assert!(!of_member_pod(&pod).contains(&quotas));
+        pod.metadata.deletion_timestamp =
+            serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
+        assert!(of_member_pod(&pod).contains(&quotas));
     }
 
     #[test]

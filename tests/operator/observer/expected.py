@@ -41,7 +41,6 @@ EXPECTED: dict[str, Expected] = {
     "kill_operator": {"stubborn": NONE},
     "last_release": {"last": NONE},
     "late_time": {"late": NONE},
-    "lost_objects": {"crowd": NONE},
     "password_users": {"named": NONE},
     "pause": {"paused": NONE},
     "planned_work": {"planned": NONE},
@@ -63,6 +62,7 @@ EXPECTED: dict[str, Expected] = {
     "budget": {"held": OUTAGE | {"StepFailed"}},
     "fill": {"full": OUTAGE | {"OutOfSpace"}},
     "grow_first": {"sprout": NONE, "sprout-tls": OUTAGE},
+    "lost_objects": {"crowd": OUTAGE},
     "quotas": {"limited": NONE, "limited-old": OUTAGE},
     "two_members": {"pair": OUTAGE},
     # Wrong settings and certificates
