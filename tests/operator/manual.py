@@ -172,10 +172,17 @@ def restore_and_go_back(reader: Reader) -> None:
 
 def return_by_from_newest(reader: Reader) -> None:
     put_archived("yellow")
+    lost_id = int(ready(NAME)["clusterID"], 16)
     lose_release(reader)
     reader.shell(only(reader.scripts, "condition=Recoverable").splitlines()[0])
     check("restored " in reader.run_block("status.bootstrap.message"), "the status names no backup")
     expect("yellow")
+
+    def lists_lost_cluster() -> bool:
+        former = get("qbs", NAME).get("status", {}).get("formerClusters", [])
+        return any(int(one.get("clusterID", "0"), 16) == lost_id and one["backups"] and one["archives"] for one in former)
+
+    until(90, "the schedule lists the backups of the lost cluster", lists_lost_cluster)
 
 
 def return_by_plugin(reader: Reader) -> None:
