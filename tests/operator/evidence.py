@@ -12,7 +12,18 @@ from typing import Any
 
 from backups import change, condition
 from continuous import keys
-from kube import Failure, apply, check, conditions, get, kubectl, patch, ready, uids, until
+from kube import (
+    Failure,
+    apply,
+    check,
+    conditions,
+    get,
+    kubectl,
+    patch,
+    ready,
+    uids,
+    until,
+)
 from observer.checker import FORECAST_SECONDS_MAX, OBJECT_SECONDS_MAX, warnings_of
 from quotas import quota
 from security import AUTH, TLS, manifest
