@@ -128,7 +128,7 @@ impl Backup {
                 let lead_ms = self.to_ms - other_ms;
                 // A copy of the target has any order, but never a time before the save.
                 let is_skew = stored_ms < self.to_ms && stored_ms < other_stored_ms;
-                // Of two saves that run at once, the first may get its response last.
+                // If two saves run at once, the first may get its response last.
                 let has_overlapped = lead_ms <= DELAY_MS_MAX && self.to_ms <= other_stored_ms;
                 lead_ms > 0 && !is_skew && !has_overlapped
             }
