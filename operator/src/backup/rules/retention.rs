@@ -135,15 +135,12 @@ impl Pruner<'_, '_> {
         let runs = &self.draft.observed.jobs.deletions;
         let mut running = [due, abandoned].concat();
         running.retain(|backup| run_of(runs, backup).is_some_and(|run| end_of(&run.job).is_none()));
-        let retried = self.next_retry(due).map(ExtendedBackup::name_any);
+        let mut pending = Vec::new();
         let (mut problem, mut has_warned) = (None, false);
         for (at, &backup) in due.iter().chain(abandoned).enumerate() {
             let deletion = match run_of(runs, backup) {
-                Some(run) => {
-                    // A deletion that is not due needs no record of a pause.
-                    let drops_failure = at >= due.len() || retried == Some(backup.name_any());
-                    self.follow(backup, run, drops_failure)
-                }
+                // A deletion that is not due needs no record of a pause.
+                Some(run) => self.follow(backup, run, at >= due.len()),
                 None if at >= due.len() => continue,
                 None if must_wait(backup, &running) => Deletion::Pending(None),
                 None => {
@@ -153,7 +150,10 @@ impl Pruner<'_, '_> {
                 }
             };
             match deletion {
-                Deletion::Pending(found) => problem = problem.or(self.note(backup, found)),
+                Deletion::Pending(found) => {
+                    pending.extend((at < due.len() && is_saved(backup)).then_some(backup));
+                    problem = problem.or(self.note(backup, found));
+                }
                 Deletion::Done(found) => {
                     let found = self.forget(backup, found);
                     if is_saved(backup) && !has_warned {
@@ -163,19 +163,35 @@ impl Pruner<'_, '_> {
                 }
             }
         }
+        let retried = self.next_retry(&pending, &running);
+        if let Some((backup, run)) =
+            retried.and_then(|backup| Some((backup, run_of(runs, backup)?)))
+        {
+            self.drop_job(backup, &run.job);
+        }
         problem
     }
 
     /// Returns the backup whose failed deletion is tried again now: the one with the oldest attempt that need not wait.
-    fn next_retry<'b>(&self, due: &[&'b ExtendedBackup]) -> Option<&'b ExtendedBackup> {
+    ///
+    /// `running` includes the deletions that start in this pass.
+    fn next_retry<'b>(
+        &self,
+        pending: &[&'b ExtendedBackup],
+        running: &[&ExtendedBackup],
+    ) -> Option<&'b ExtendedBackup> {
         let runs = &self.draft.observed.jobs.deletions;
         let mut failed = Vec::new();
         let mut busy = Vec::new();
-        for &backup in due.iter().filter(|backup| is_saved(backup)) {
+        for &backup in pending {
             match run_of(runs, backup) {
                 Some(run) if !belongs_to(&run.job, &backup.uid().unwrap_or_default()) => {}
                 Some(run) if run.has_failed() => failed.push((backup, run)),
-                _ => busy.push(backup.store()),
+                _ if running.iter().any(|other| std::ptr::eq(*other, backup)) => {
+                    busy.push(backup.store());
+                }
+                // A failed Job may be the obstacle: it fills a quota, or a sidecar keeps it running.
+                _ => {}
             }
         }
         failed.sort_by_key(|(_, run)| run.job.creation_timestamp());
@@ -191,11 +207,7 @@ impl Pruner<'_, '_> {
 
     /// `failed` is the latest attempt with this store.
     fn has_pause_ended(&self, failed: &Job, store: Store) -> bool {
-        let recorded = failed.annotations().get(SECRET_VERSIONS).map(String::as_str);
-        let secrets = self.draft.secrets_hash(self.cluster, store);
-        if self.has_other_settings(failed, store)
-            || backoff::has_changed(recorded, secrets.as_deref())
-        {
+        if self.has_other_settings(failed, store) {
             return true;
         }
         // The problem of a deletion keeps the schedule degraded from the first failure on.
@@ -203,6 +215,13 @@ impl Pruner<'_, '_> {
         let mut conditions = self.draft.status.added.conditions.iter();
         let degraded = conditions.find(|found| found.type_ == "Degraded" && found.status == "True");
         let since = degraded.map_or(attempt, |degraded| degraded.last_transition_time.0);
+
+        let recorded = failed.annotations().get(SECRET_VERSIONS).map(String::as_str);
+        let secrets = self.draft.secrets_hash(self.cluster, store);
+        if backoff::has_changed(recorded, secrets.as_deref()) {
+            // A controller may rewrite a Secret each minute, so a repeated failure keeps the shortest pause.
+            return attempt <= since || self.draft.now.duration_since(attempt) >= PAUSE_MIN;
+        }
         self.draft.now >= backoff::next_attempt(since, attempt, PAUSE_MIN)
     }
 
@@ -293,11 +312,7 @@ impl Pruner<'_, '_> {
         let age_s = self.draft.age_s(job.creation_timestamp());
         let is_outdated = is_stuck && self.has_other_settings(job, backup.store());
         if is_outdated || end.is_some() && drops_failure {
-            // An older operator has started the Job without this mark.
-            if !is_deleting(backup) {
-                self.draft.plan.require(Action::note(backup, json!({"deleting": true})));
-            }
-            self.draft.plan.require(Action::delete(job));
+            self.drop_job(backup, job);
         }
         let problem = match end {
             Some(_) => message.or(Some(format!("its Job failed; {logs}"))),
@@ -305,6 +320,14 @@ impl Pruner<'_, '_> {
                 .or((age_s > SLOW_S).then(|| format!("its Job has run for over an hour; {logs}"))),
         };
         Deletion::Pending(problem.filter(|_| is_saved(backup)))
+    }
+
+    fn drop_job(&mut self, backup: &ExtendedBackup, job: &Job) {
+        // An older operator has started the Job without this mark.
+        if !is_deleting(backup) {
+            self.draft.plan.require(Action::note(backup, json!({"deleting": true})));
+        }
+        self.draft.plan.require(Action::delete(job));
     }
 
     /// Returns the warnings of a deletion, except that history stays for the backup that retention itself spares.

@@ -16,6 +16,11 @@ impl Site {
         self.kube.get("jobs", name)["metadata"]["uid"].clone()
     }
 
+    fn set_age(&self, job: &str, age_mins: i64) {
+        let created = Timestamp::now() - SignedDuration::from_mins(age_mins);
+        self.kube.patch("jobs", job, json!({"metadata": {"creationTimestamp": created}}));
+    }
+
     fn is_suspended(&self, cron_job: &str) -> bool {
         self.kube.get("cronjobs", cron_job)["spec"]["suspend"] == true
     }
@@ -43,13 +48,44 @@ async fn changed_secret_ends_the_pause_of_deletions() {
         let mut conditions = site.status()["conditions"].take();
         conditions[1]["lastTransitionTime"] = json!(LONG_AGO);
         site.kube.patch(SCHEDULES, "nightly", json!({"status": {"conditions": conditions}}));
-        let created = Timestamp::now() - SignedDuration::from_hours(23);
-        site.kube.patch("jobs", "old-delete", json!({"metadata": {"creationTimestamp": created}}));
+        site.set_age("old-delete", 23 * 60);
         site.change_secret("unrelated", version).await;
         assert_eq!(site.job_uid("old-delete"), failed, "a lasting failure pauses for a day");
         site.change_secret(secret, version).await;
         assert!(site.job_uid("old-delete").is_string() && site.job_uid("old-delete") != failed);
     }
+}
+
+#[tokio::test]
+async fn rewritten_secret_keeps_the_shortest_pause() {
+    let site = Site::new(json!({})).await;
+    site.save("old").await;
+    site.save("new").await;
+    site.end("old-delete", 1, "403 Forbidden").await;
+    site.set_age("old-delete", 1);
+    let first = site.job_uid("old-delete");
+    site.change_secret("s3", "7").await;
+    let second = site.job_uid("old-delete");
+    assert_ne!(second, first, "the first correction counts at once");
+
+    site.end("old-delete", 1, "403 Forbidden").await;
+    site.change_secret("s3", "8").await;
+    assert_eq!(site.job_uid("old-delete"), second);
+}
+
+#[tokio::test]
+async fn refused_deletion_holds_up_no_retry() {
+    let site = Site::new(json!({})).await;
+    site.save("a").await;
+    site.save("b").await;
+    site.end("a-delete", 1, "403 Forbidden").await;
+    site.kube.refuse_creation("b-delete");
+    site.save("c").await;
+    let failed = site.job_uid("a-delete");
+    site.set_age("a-delete", 11);
+    site.settle().await;
+    assert!(site.job_uid("b-delete").is_null());
+    assert!(site.job_uid("a-delete").is_string() && site.job_uid("a-delete") != failed);
 }
 
 #[tokio::test]

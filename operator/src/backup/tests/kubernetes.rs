@@ -17,6 +17,8 @@ struct State {
     created: i64,
     /// A policy refuses each apply that has this text.
     forbidden: Option<&'static str>,
+    /// A quota refuses to create an object with this name.
+    refused_name: Option<&'static str>,
     /// The round trips so far, if a test counts them. Requests that overlap count once.
     round_trips: Option<u32>,
 }
@@ -66,6 +68,12 @@ impl Kubernetes {
         if forbidden.is_some_and(|text| body.to_string().contains(text)) {
             return json!({"code": 403, "message": "denied by rule 7"});
         }
+        let refused = self.0.lock().unwrap().refused_name;
+        if request.method == Method::POST
+            && refused.is_some_and(|name| body["metadata"]["name"] == name)
+        {
+            return json!({"code": 403, "message": "exceeded quota"});
+        }
         match (&request.method, name) {
             _ if plural == "events" && request.method != Method::GET => body,
             (&Method::GET, Some(_)) => found,
@@ -101,6 +109,10 @@ impl Kubernetes {
 
     pub(super) fn forbid(&self, text: Option<&'static str>) {
         self.0.lock().unwrap().forbidden = text;
+    }
+
+    pub(super) fn refuse_creation(&self, name: &'static str) {
+        self.0.lock().unwrap().refused_name = Some(name);
     }
 
     /// Returns null for a missing object.

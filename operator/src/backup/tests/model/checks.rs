@@ -216,7 +216,11 @@ impl World {
         self.troubles.deletions_fail = false;
         self.troubles.verifications_fail = false;
         match self.rng.u8(..3) {
-            0 => self.objects.secret_version += 1,
+            0 => {
+                self.objects.secret_version += 1;
+                // A repeated failure keeps the shortest pause.
+                self.wait_s(600);
+            }
             1 => self.change_job_settings(),
             _ => self.wait_s(DAY_S),
         }
