@@ -430,6 +430,18 @@ fn owner_that_stays_deleted_needs_no_reference() -> Outcome {
 }
 
 #[test]
+fn rescue_leaves_a_former_owner_deleted() -> Outcome {
+    let claim = "persistentvolumeclaims/n/data";
+    let it = Store::with(&format!("a.io/dbs/n/a a.io/dbs/n/b {claim}<Db/a<Db/b"))?;
+    let since = it.play(&format!("-a.io/dbs/n/a {claim}<Db/b"))?;
+    it.play(&format!("-a.io/dbs/n/b {claim}<Db/b!"))?;
+    let line = format!("undelete --namespace=n --since={since}");
+    let output = it.run(&line, 1, &["Stop the deletion", "revert", "/registry/a.io/dbs/n/b"])?;
+    ensure!(!output.contains("/registry/a.io/dbs/n/a"), "{output}");
+    Ok(())
+}
+
+#[test]
 fn revert_of_an_owner_needs_shared_dependents() -> Outcome {
     let (it, since) = without_first_owner()?;
     let line = format!("revert --to-revision={} /registry/a.io/dbs/n/a", since - 1);
@@ -450,7 +462,8 @@ fn keys_under_other_prefixes_are_named() -> Outcome {
         ("/calico/resources/v3/projectcalico.org/networkpolicies/n/deny", "{}"),
         ("/registry/sample/wardle.example.com/flunders/n/one", "k8s:enc:aescbc:v1:key:x"),
     ];
-    let unrelated = ["/openshift.io/routes/m/web", "/tenant/secrets/n/a"];
+    let endpoint = "/calico/resources/v3/projectcalico.org/workloadendpoints/n/pod";
+    let unrelated = ["/openshift.io/routes/m/web", "/tenant/secrets/n/a", endpoint];
     it.client.put("/tenant/namespaces/default", "")?;
     lost.iter().try_for_each(|(key, value)| it.client.put(key, (*value).to_owned()).map(drop))?;
     unrelated.iter().try_for_each(|key| it.client.put(key, "").map(drop))?;
@@ -460,7 +473,9 @@ fn keys_under_other_prefixes_are_named() -> Outcome {
 
     let texts = ["after the plan: 3 keys", lost[0].0, lost[1].0, lost[2].0];
     let window = format!("--namespace=n --since={since}");
-    for flags in ["--namespace=n", "/registry/namespaces/n", &window] {
+    for flags in
+        ["--namespace=n", "/registry/namespaces/n", "--prefix /registry/namespaces/", &window]
+    {
         expect(&it.server, &format!("undelete {flags}"), 1, &texts)?;
     }
     it.follow(&it.run("undelete --namespace=n", 1, &["2 restored"])?, "undelete")?;
@@ -469,4 +484,22 @@ fn keys_under_other_prefixes_are_named() -> Outcome {
     ensure!(lost.iter().all(|(key, _)| stored.contains_key(key.as_bytes())));
     ensure!(!unrelated.iter().any(|key| stored.contains_key(key.as_bytes())));
     Ok(())
+}
+
+#[test]
+fn living_namespace_misses_only_owned_outside_keys() -> Outcome {
+    let it = Store::with("configmaps/n/a")?;
+    let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "a", "uid": "a"});
+    let metadata =
+        json!({"namespace": "n", "name": "web", "uid": "web", "ownerReferences": [owner]});
+    let route = "/openshift.io/route.openshift.io/routes/n/web";
+    let value = json!({"apiVersion": "route.openshift.io/v1", "metadata": metadata});
+    it.client.put(route, value.to_string())?;
+    let since = it.client.put("/queue/n/123", "")?;
+    it.play("-configmaps/n/a")?;
+    it.client.delete("/queue/n/123")?;
+    let line = format!("undelete --namespace=n --since={since}");
+    expect(&it.server, &line, 0, &["after the plan: 0 keys", "If that was a mistake too"])?;
+    it.client.delete(route)?;
+    expect(&it.server, &line, 1, &["after the plan: 1 key.", route])
 }

@@ -41,6 +41,8 @@ pub(super) struct Loss {
     /// The revision of the delete, or of the revert that stopped the deletion.
     pub(super) ended: Option<i64>,
     pub(super) causes: Vec<usize>,
+    /// The losses of the owners whose references were removed earlier. Such a loss may be old and deliberate.
+    former_owners: Vec<usize>,
     /// Whether a controller has deleted the key in its daily work, and not for a person.
     pub(super) is_routine: bool,
 }
@@ -181,6 +183,7 @@ impl Ledger {
             began_by: began,
             ended: None,
             causes: Vec::new(),
+            former_owners: Vec::new(),
             is_routine: entry.is_late || is_lock(key, entry.numbers.lease),
         });
         entry.loss = Some(position);
@@ -218,6 +221,7 @@ impl Ledger {
             let causes = self.causes_of(object);
             let is_routine = routine::is_bookkeeping(&object.path)
                 || causes.is_empty() && routine::is_deleted_routinely(object);
+            self.losses[position].former_owners = self.former_owners_of(object);
             self.losses[position].causes = causes;
             self.losses[position].is_routine |= is_routine;
         }
@@ -240,18 +244,25 @@ impl Ledger {
         let keys = [path.namespace_key(), path.definition_key(), path.service_key()];
         let mut causes: Vec<usize> =
             keys.iter().flatten().filter_map(|key| self.by_key.get(key).copied()).collect();
-        let owners: Option<Vec<usize>> =
-            object.owners.iter().map(|owner| self.by_uid.get(&owner.uid).copied()).collect();
-        if let Some(owners) = owners.filter(|owners| !owners.is_empty()) {
-            // The object would have survived if any former owner had.
-            let removed = self.removed_references.get(&object.uid).into_iter().flatten();
-            causes.extend(owners);
-            causes.extend(removed.filter_map(|removed| self.by_uid.get(&removed.owner.uid)));
-        }
+        causes.extend(self.lost_owners_of(object));
         if let Details::Volume { claim, is_retained: false, .. } = &object.details {
             causes.extend(self.by_uid.get(&claim.uid));
         }
         causes
+    }
+
+    /// Returns the losses of the owners, or nothing while one owner lives.
+    fn lost_owners_of(&self, object: &Object) -> Vec<usize> {
+        let losses = object.owners.iter().map(|owner| self.by_uid.get(&owner.uid).copied());
+        losses.collect::<Option<_>>().unwrap_or_default()
+    }
+
+    /// An object that goes with its last owners would have survived if any former owner had.
+    fn former_owners_of(&self, object: &Object) -> Vec<usize> {
+        let removed = self.removed_references.get(&object.uid);
+        let removed = removed.filter(|_| !self.lost_owners_of(object).is_empty());
+        let uids = removed.into_iter().flatten().map(|removed| &removed.owner.uid);
+        uids.filter_map(|uid| self.by_uid.get(uid).copied()).collect()
     }
 
     fn put(&mut self, version: &KeyValue, object: Option<Object>) {
@@ -321,7 +332,7 @@ impl Ledger {
         let mut count = 0;
         while std::mem::replace(&mut count, set.len()) != set.len() {
             for (position, loss) in self.losses.iter().enumerate().filter(|it| !it.1.is_routine) {
-                if loss.causes.iter().any(|cause| set.contains(cause)) {
+                if loss.causes.iter().chain(&loss.former_owners).any(|cause| set.contains(cause)) {
                     set.insert(position);
                 }
             }

@@ -8,8 +8,9 @@
 //! /calico/resources/v3/projectcalico.org/networkpolicies/shop/deny    a network plugin
 //! ```
 //!
-//! Such a key belongs to the accident if its owner does. So does a key that has the namespace as a segment, and was
-//! deleted during the accident. That is a guess, so the command names these keys, and does not write them.
+//! Only keys that have a selected or lost namespace as a segment are read. Such a key belongs to the accident if its
+//! owner does, or if the namespace itself was deleted at that time. That is a guess, so the command names these keys,
+//! and does not write them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -26,11 +27,13 @@ use crate::tools::backup::archive::Event;
 
 /// Each control plane has this key under its prefix.
 const DEFAULT_NAMESPACE: &[u8] = b"namespaces/default";
+/// Calico has such a key for each pod, and deletes the key with its pod.
+const POD_ENDPOINTS: &[u8] = b"workloadendpoints";
 
 /// The losses of the keys that are neither selected nor objects under the root.
-#[derive(Default)]
 pub(super) struct Outside {
     root: String,
+    namespaces: BTreeSet<String>,
     pub(super) ledger: Ledger,
     /// The prefixes of other control planes. Their namespaces only share the names.
     other_planes: BTreeSet<Bytes>,
@@ -40,32 +43,45 @@ pub(super) struct Outside {
 #[derive(Default)]
 pub(super) struct Related {
     pub(super) during: LossSet,
-    /// These losses lie just before or after the accident, and may be deliberate.
+    /// These losses only share a namespace and about the time with the accident, and may be deliberate.
     pub(super) near: LossSet,
 }
 
 impl Outside {
-    pub(super) fn new(root: &str, since: i64) -> Self {
-        Self { root: root.to_owned(), ledger: Ledger::new(root, since), ..Self::default() }
+    pub(super) fn new(root: &str, namespaces: &BTreeSet<String>, since: i64) -> Self {
+        Self {
+            root: root.to_owned(),
+            namespaces: namespaces.clone(),
+            ledger: Ledger::new(root, since),
+            other_planes: BTreeSet::new(),
+        }
     }
 
     /// Takes any event of the store, in order.
     pub(super) fn push(&mut self, event: &Event, selection: &Selection) {
-        let is_searched =
-            selection.contains(&event.key) || Path::parse(&self.root, &event.key).is_some();
-        // Leased keys, such as Events, expire by themselves.
-        let is_leased = event.version.as_ref().is_some_and(|version| version.numbers.lease != 0);
-        if is_searched || is_leased {
+        let key = &event.key[..];
+        let is_searched = || selection.contains(key) || Path::parse(&self.root, key).is_some();
+        if let Some(prefix) = key.strip_suffix(DEFAULT_NAMESPACE).filter(|_| !is_searched()) {
+            self.other_planes.insert(Bytes::copy_from_slice(prefix));
+        }
+        let has_namespace = self.namespaces.iter().any(|name| has_segment(key, name.as_bytes()));
+        if !has_namespace || is_searched() || self.is_foreign(key) {
             return;
         }
-        if let Some(prefix) = event.key.strip_suffix(DEFAULT_NAMESPACE) {
-            self.other_planes.insert(Bytes::copy_from_slice(prefix));
+        // Leased keys, such as Events, expire by themselves.
+        let is_leased = event.version.as_ref().is_some_and(|version| version.numbers.lease != 0);
+        if is_leased || has_segment(key, POD_ENDPOINTS) {
+            return;
         }
         self.ledger.push(Event {
             key: event.key.clone(),
             version: event.version.clone(),
             ..*event
         });
+    }
+
+    fn is_foreign(&self, key: &[u8]) -> bool {
+        self.other_planes.iter().any(|prefix| key.starts_with(prefix))
     }
 
     pub(super) fn finish(&mut self, coverage: Coverage) {
@@ -82,10 +98,10 @@ impl Outside {
         let objects = || accident.iter().filter_map(|loss| loss.object.as_deref());
         let uids: BTreeSet<&str> = objects().map(|object| object.uid.as_str()).collect();
         let deleted = objects().filter(|object| object.path.is_namespace());
-        let mut names: BTreeSet<&[u8]> =
-            deleted.map(|object| object.path.name.as_bytes()).collect();
+        let deleted: BTreeSet<&str> = deleted.map(|object| object.path.name.as_str()).collect();
+        let mut names = deleted.clone();
         if let Selection::Namespaces { names: selected, .. } = selection {
-            names.extend(selected.iter().map(String::as_bytes));
+            names.extend(selected.iter().map(String::as_str));
         }
         let starts = accident.iter().map(|loss| loss.began.revision).filter(|start| *start > 0);
         let first = starts.fold(*window.start(), i64::min);
@@ -94,24 +110,23 @@ impl Outside {
 
         let mut related = Related::default();
         for (position, loss) in self.ledger.losses.iter().enumerate() {
-            let is_foreign = self.other_planes.iter().any(|prefix| loss.key.starts_with(prefix));
-            if is_foreign || !loss.matters() || loss.began.revision == 0 {
+            if self.is_foreign(&loss.key) || !loss.matters() || loss.began.revision == 0 {
                 continue;
             }
             let mut owners = loss.object.iter().flat_map(|object| &object.owners);
             let has_lost_owner = owners.any(|owner| uids.contains(owner.uid.as_str()));
-            let is_in_namespace = match loss.namespace() {
-                "" => loss.key.split(|byte| *byte == b'/').any(|segment| names.contains(segment)),
-                namespace => names.contains(namespace.as_bytes()),
+            let is_in = |names: &BTreeSet<&str>| match loss.namespace() {
+                "" => names.iter().any(|name| has_segment(&loss.key, name.as_bytes())),
+                namespace => names.contains(namespace),
             };
             let is_earlier = loss.began_by.revision < first;
             let is_later = loss.began.revision > last;
             let at = |revision| Moment { revision, time_ms: None };
             let is_near =
                 at(first).closely_follows(loss.began_by) && loss.began.closely_follows(at(last));
-            if !is_earlier && (has_lost_owner || is_in_namespace && !is_later) {
+            if !is_earlier && (has_lost_owner || is_in(&deleted) && !is_later) {
                 related.during.insert(position);
-            } else if is_in_namespace && is_near {
+            } else if is_in(&names) && is_near {
                 related.near.insert(position);
             }
         }
@@ -137,4 +152,30 @@ impl Outside {
         };
         groups.into_iter().take(KEYS_MAX).map(step).collect()
     }
+}
+
+/// Returns the namespaces that the user has named, also by their keys.
+pub(super) fn named_namespaces(selection: &Selection, root: &str) -> BTreeSet<String> {
+    match selection {
+        Selection::Namespaces { names, .. } => names.clone(),
+        Selection::Keys(keys) => {
+            let paths = keys.iter().filter_map(|key| Path::parse(root, key));
+            paths.filter(Path::is_namespace).map(|path| path.name).collect()
+        }
+        Selection::Prefix(_) => BTreeSet::new(),
+    }
+}
+
+/// Returns the lost namespaces that are selected, or that have lost a selected object.
+pub(super) fn lost_namespaces(selection: &Selection, ledger: &Ledger) -> BTreeSet<String> {
+    let selected = ledger.losses.iter().filter(|loss| selection.contains(&loss.key));
+    let scopes = selected.filter_map(|loss| loss.object.as_ref()?.path.scope());
+    let scopes: BTreeSet<String> = scopes.map(|scope| scope.name).collect();
+    let paths = ledger.losses.iter().filter_map(|loss| Some(&loss.object.as_ref()?.path));
+    let lost = paths.filter(|path| path.is_namespace() && scopes.contains(&path.name));
+    lost.map(|path| path.name.clone()).collect()
+}
+
+fn has_segment(key: &[u8], name: &[u8]) -> bool {
+    key.split(|byte| *byte == b'/').any(|segment| segment == name)
 }

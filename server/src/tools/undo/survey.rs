@@ -12,7 +12,7 @@ use super::history::History;
 use super::kubernetes::rules::{self, Objects};
 use super::kubernetes::{Details, NAMESPACES, Object, Path, Release, helm, routine};
 use super::ledger::{Ledger, Loss, LossSet};
-use super::outside::{Outside, Related};
+use super::outside::{Outside, Related, lost_namespaces, named_namespaces};
 use super::plan::{Plan, still_terminating};
 use super::{Cluster, Selection, UndoError, accident};
 use crate::logic::mvcc::stored::KeyValue;
@@ -39,7 +39,8 @@ impl<'a> Survey<'a> {
         root: &str,
         since: i64,
     ) -> Result<Self, UndoError> {
-        let Losses { root, ledger, outside } = read_widest(history, selection, root, since).await?;
+        let Losses { root, ledger, outside } =
+            read_widest(cluster, history, selection, root, since).await?;
         let oldest = cluster.oldest_revision().await?;
         let mut survey =
             Self { cluster, selection, root, ledger, outside, live: BTreeMap::new(), oldest };
@@ -318,41 +319,64 @@ struct Losses {
     outside: Outside,
 }
 
-/// Reads the losses of the whole store if the selection has Kubernetes objects, or else as much as the user may read.
+/// Reads the losses of all of Kubernetes if the selection has its objects, and if the user may.
+///
+/// Reads the whole store only for a selected or lost namespace.
 async fn read_widest(
+    cluster: Cluster<'_>,
     history: History<'_, '_>,
     selection: &Selection,
     root: &str,
     since: i64,
 ) -> Result<Losses, UndoError> {
+    let none = BTreeSet::new();
     let mut root = root.to_owned();
     if !selection.common_prefix().starts_with(format!("{root}/").as_bytes()) {
-        let own = read_losses(history, selection, selection, &root, since).await?;
+        let own = read_losses(history, selection, selection, &root, &none, since).await?;
         match own.ledger.losses.iter().find_map(|loss| loss.object.as_ref()) {
             Some(object) => root.clone_from(&object.path.root),
             None => return Ok(own),
         }
     }
-    for range in [Selection::Prefix(Bytes::new()), selection.widened(&root)] {
-        let losses = read_losses(history, &range, selection, &root, since).await;
-        if let Some(losses) = if_permitted(losses)? {
-            return Ok(losses);
-        }
+
+    // A named namespace lets one pass over the history suffice.
+    let store = Selection::Prefix(Bytes::new());
+    let mut names = named_namespaces(selection, &root);
+    let reads_store = !names.is_empty() && may_read(cluster, &store).await?;
+    let range = if reads_store { store.clone() } else { selection.widened(&root) };
+    let losses = read_losses(history, &range, selection, &root, &names, since).await;
+    let Some(losses) = if_permitted(losses)? else {
+        return read_losses(history, selection, selection, &root, &none, since).await;
+    };
+
+    let lost = lost_namespaces(selection, &losses.ledger);
+    if lost.is_subset(&names) || !may_read(cluster, &store).await? {
+        return Ok(losses);
     }
-    read_losses(history, selection, selection, &root, since).await
+    drop(losses);
+    names.extend(lost);
+    read_losses(history, &store, selection, &root, &names, since).await
+}
+
+/// Reads one key of a range, so that a refusal comes before the replay of an archive.
+async fn may_read(cluster: Cluster<'_>, range: &Selection) -> Result<bool, UndoError> {
+    Ok(if_permitted(cluster.pages(range, 0).await?.peek().await)?.is_some())
 }
 
 /// Leaves out Events and the like unless the user has named them, because they would fill the ledger.
+///
+/// Outside the root, only the keys of `namespaces` are kept.
 async fn read_losses(
     history: History<'_, '_>,
     range: &Selection,
     selection: &Selection,
     root: &str,
+    namespaces: &BTreeSet<String>,
     since: i64,
 ) -> Result<Losses, UndoError> {
     let inside = selection.widened(root);
     let mut ledger = Ledger::new(root, since);
-    let mut outside = Outside::new(root, since);
+    let mut outside = Outside::new(root, namespaces, since);
     let mut take = |event: Event| {
         outside.push(&event, selection);
         let is_bookkeeping =
