@@ -5,7 +5,7 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use quorate_proto::jobs::{ArchivedRange, ArchiverStatus};
+use quorate_proto::jobs::{ArchivedRange, ArchiverStatus, Fault};
 
 use super::outcome::one_line;
 use crate::api::backup::ArchiveStatus;
@@ -117,12 +117,16 @@ pub(super) fn status(
             (known, age_s(newest), problem)
         }
         Observation::Answered { report, since } => {
-            let ArchiverStatus { ranges, lag_seconds, problem, .. } = report;
+            let ArchiverStatus { ranges, lag_seconds, problem, defects, fault, .. } = report;
             // Without a base the archiver counts from its start, so each crash would reset the lag.
             let lag_s =
                 (lag_seconds.round() as i64).max(if ranges.is_empty() { age_s(since) } else { 0 });
-            let problem =
-                problem.map(|text| format!("the archiver has a problem: {}", one_line(&text)));
+            // Each planned restart of a member interrupts the archiver.
+            let is_reconnecting = fault == Some(Fault::UnreachableMember) && lag_s <= SILENCE_S_MAX;
+            let is_routine = is_reconnecting && defects.unwrap_or_default() == 0;
+            let problem = problem
+                .filter(|_| !is_routine)
+                .map(|text| format!("the archiver has a problem: {}", one_line(&text)));
             (with_window(known, &ranges), lag_s, problem)
         }
     };
@@ -239,6 +243,21 @@ mod tests {
             }
         }
         assert_eq!(writes, [10, 70, 130, 190]);
+    }
+
+    #[test]
+    fn short_loss_of_a_member_is_routine() {
+        for (fault, lag_s, is_problem) in [
+            (Fault::UnreachableMember, 3.0, false),
+            (Fault::UnreachableMember, 91.0, true),
+            (Fault::Denied, 3.0, true),
+        ] {
+            let mut observation = answer(&[(1.0, 9.0)], Some("failed"));
+            let Observation::Answered { report, .. } = &mut observation else { panic!() };
+            report.fault = Some(fault);
+            report.lag_seconds = lag_s;
+            assert_eq!(next(None, observation, 100.0).problem.is_some(), is_problem, "{fault:?}");
+        }
     }
 
     #[test]
