@@ -108,7 +108,8 @@ EXPECTED: dict[str, Expected] = {
     "corrupt_chunk": {"flawed": SCHEDULE | {"RetentionWarns"}, "mended": NONE},
     "empty_successor": {"heir": SCHEDULE, "heir-proof": NONE},
     "lose_everything": {"shop": NONE},
-    "loud": {"loud": SCHEDULE},
+    # A corrected setting replaces the Job that was held up.
+    "loud": {"loud": SCHEDULE | {"BackupFailed"}},
     # The scenario uninstalls the chart while a backup may run.
     "manual": {"demo": SCHEDULE | {"BackupFailed"}, "restored": {"NewerBackup"}},
     "old_bootstrap": {"dated": {"NewerBackup"}},
