@@ -329,10 +329,10 @@ async fn read_widest(
     root: &str,
     since: i64,
 ) -> Result<Losses, UndoError> {
-    let none = BTreeSet::new();
+    let selected = Width { range: selection, namespaces: &BTreeSet::new() };
     let mut root = root.to_owned();
     if !selection.common_prefix().starts_with(format!("{root}/").as_bytes()) {
-        let own = read_losses(history, selection, selection, &root, &none, since).await?;
+        let own = read_losses(history, selected, selection, &root, since).await?;
         match own.ledger.losses.iter().find_map(|loss| loss.object.as_ref()) {
             Some(object) => root.clone_from(&object.path.root),
             None => return Ok(own),
@@ -344,9 +344,10 @@ async fn read_widest(
     let mut names = named_namespaces(selection, &root);
     let reads_store = !names.is_empty() && may_read(cluster, &store).await?;
     let range = if reads_store { store.clone() } else { selection.widened(&root) };
-    let losses = read_losses(history, &range, selection, &root, &names, since).await;
+    let width = Width { range: &range, namespaces: &names };
+    let losses = read_losses(history, width, selection, &root, since).await;
     let Some(losses) = if_permitted(losses)? else {
-        return read_losses(history, selection, selection, &root, &none, since).await;
+        return read_losses(history, selected, selection, &root, since).await;
     };
 
     let lost = lost_namespaces(selection, &losses.ledger);
@@ -355,7 +356,8 @@ async fn read_widest(
     }
     drop(losses);
     names.extend(lost);
-    read_losses(history, &store, selection, &root, &names, since).await
+    let width = Width { range: &store, namespaces: &names };
+    read_losses(history, width, selection, &root, since).await
 }
 
 /// Reads one key of a range, so that a refusal comes before the replay of an archive.
@@ -363,15 +365,20 @@ async fn may_read(cluster: Cluster<'_>, range: &Selection) -> Result<bool, UndoE
     Ok(if_permitted(cluster.pages(range, 0).await?.peek().await)?.is_some())
 }
 
+/// The keys that a pass over the history reads.
+#[derive(Clone, Copy)]
+struct Width<'a> {
+    range: &'a Selection,
+    /// Outside the root, only the keys of these namespaces are kept.
+    namespaces: &'a BTreeSet<String>,
+}
+
 /// Leaves out Events and the like unless the user has named them, because they would fill the ledger.
-///
-/// Outside the root, only the keys of `namespaces` are kept.
 async fn read_losses(
     history: History<'_, '_>,
-    range: &Selection,
+    Width { range, namespaces }: Width<'_>,
     selection: &Selection,
     root: &str,
-    namespaces: &BTreeSet<String>,
     since: i64,
 ) -> Result<Losses, UndoError> {
     let inside = selection.widened(root);

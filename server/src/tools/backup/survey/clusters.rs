@@ -106,10 +106,14 @@ impl<'a> Clusters<'a> {
 
 /// Whether a backup was made after the store had an intent. In a copy of the target, the intent is later than all.
 fn is_saved_after(backup: &Backup, intent: &Intent) -> bool {
-    let earliest_ms = match backup.stamp {
-        Stamp::Stored(stored_ms) => stored_ms.min(backup.to_ms),
-        Stamp::Confirmed(confirmed_ms) => confirmed_ms - REPLACED_SKEW_MS_MAX,
-        Stamp::Unknown => return false,
-    };
-    intent.stored_ms.is_some_and(|intent_ms| intent_ms < earliest_ms)
+    let Some(intent_ms) = intent.stored_ms else { return false };
+    match backup.stamp {
+        Stamp::Stored(stored_ms) => intent_ms < stored_ms.min(backup.to_ms),
+        // An intent from before the archive's first state rather shows that the store's clock is wrong.
+        Stamp::Confirmed(confirmed_ms) => {
+            let times_ms = backup.from_ms - SKEW_MS_MAX..confirmed_ms - REPLACED_SKEW_MS_MAX;
+            times_ms.contains(&intent_ms)
+        }
+        Stamp::Unknown => false,
+    }
 }

@@ -95,8 +95,10 @@ fn idle_original_outlives_its_drill() {
         "before the drill saves"
     );
     assert_eq!(outcome(snapshot(1, 90, 5), 9 * HOUR_MS), "Fork 1-90 2-99", "in a copy");
-    let archive = Backup { stamp: Stamp::Confirmed(3 * HOUR_MS), ..snapshot(1, 90, 3) };
-    assert_eq!(outcome(archive, 2 * HOUR_MS), "Fork 1-90 2-99", "a heartbeat");
+    let stamp = Stamp::Confirmed(3 * HOUR_MS);
+    let archive = Backup { stamp, from_ms: HOUR_MS, ..snapshot(1, 90, 3) };
+    assert_eq!(outcome(archive.clone(), 2 * HOUR_MS), "Fork 1-90 2-99", "a heartbeat");
+    assert_eq!(outcome(archive, 0), "2-99", "the store's clock is wrong");
     let lost = shifted(snapshot(1, 90, 1), 24 * HOUR_MS, 0);
     assert_eq!(outcome(lost, 2 * HOUR_MS), "2-99", "the clock of a lost cluster was ahead");
 }
