@@ -56,10 +56,19 @@ impl<'a> Clusters<'a> {
             [] if all.is_empty() => ClusterVerdict::Nothing,
             // The intents form a circle.
             [] => ClusterVerdict::Unordered(all),
+            [head] if self.is_in_circle(head) => ClusterVerdict::Unordered(all),
             [head] => ClusterVerdict::Newest(head),
             _ if self.confirmed().any(has_parent) => ClusterVerdict::Fork(heads),
             _ => ClusterVerdict::Unordered(heads),
         }
+    }
+
+    /// Whether only the times keep a restore from leaving the last cluster. Times must not settle a circle.
+    fn is_in_circle(&self, head: u64) -> bool {
+        self.confirmed().any(|intent| {
+            let is_other = intent.cluster != head && !intent.is_succession();
+            is_other && intent.leaves.get(&head).is_some_and(|held| self.end(head) <= *held)
+        })
     }
 
     pub(super) fn is_left_by(&self, intent: &Intent, cluster: u64) -> bool {
