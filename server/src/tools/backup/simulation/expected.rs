@@ -206,7 +206,11 @@ impl Model<'_> {
                 (self.has_true_clocks() || is_own_base) && self.leads_to(end.last(), newest);
             end.is_intact && !end.is_orphan && is_same_history && (is_equal || is_earlier)
         };
-        self.has_marker && self.is_restorable(newest) && open.iter().all(is_shown_older)
+        let has_notes = !open.iter().any(|end| self.has_lost_notes(end));
+        self.has_marker
+            && has_notes
+            && self.is_restorable(newest)
+            && open.iter().all(is_shown_older)
     }
 
     /// Whether intact chunks, or the history in an intact base, lead from a state to the end of an object.

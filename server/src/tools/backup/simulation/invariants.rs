@@ -338,18 +338,12 @@ impl World<'_> {
             journal[..last.reading.listed_tick].iter().rposition(|(_, name)| is_scheduled(name));
         let has_later_base = model.bases().filter(is_expired).any(|it| Some(it.tick) > saved_tick);
         // A writer without its notes looks like a release, which may still write its abandoned timeline.
-        let lost_notes = self.shared.ledger.borrow().lost_notes.clone();
         let looks_released = |object: &Object| {
             let own = model.chunks().filter(|chunk| chunk.timeline == object.timeline);
             let end = own
                 .filter(|chunk| model.is_restorable(chunk))
                 .max_by_key(|chunk| chunk.last().revision);
-            let writer = end.filter(is_expired).and_then(|end| end.writer);
-            writer.is_some_and(|writer| {
-                let field = format!("-{writer:08x}-");
-                model.note_tick(writer).is_none()
-                    && lost_notes.iter().any(|name| name.contains(&field))
-            })
+            end.filter(is_expired).is_some_and(|end| model.has_lost_notes(end))
         };
         match model.objects.iter().filter(is_expired).find(|object| !looks_released(object)) {
             Some(object) if !has_later_base => violation(PRUNED, format!("{} stays", object.path)),

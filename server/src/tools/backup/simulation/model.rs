@@ -339,6 +339,16 @@ impl<'a> Model<'a> {
         own.map(|(_, note)| note.tick).min()
     }
 
+    /// Whether a fault has removed the last order note of an object's writer, which then looks like a release.
+    pub(super) fn has_lost_notes(&self, object: &Object) -> bool {
+        let field = match object.writer {
+            Some(writer) if self.note_tick(writer).is_some() => return false,
+            Some(writer) => format!("-{writer:08x}-"),
+            None => format!("-{}", object.reading.time_ms),
+        };
+        self.shared.ledger.borrow().lost_notes.iter().any(|name| name.contains(&field))
+    }
+
     pub(super) fn has_true_clocks(&self) -> bool {
         self.shared.clocks.borrow().jumps.is_empty()
     }

@@ -30,6 +30,8 @@ pub(super) struct Drill {
     /// The true time of its start, and the highest revision that the original had had by then.
     started_ms: i64,
     original_revision: i64,
+    /// The original's ID at that time. A cut-off member of an earlier ID shows no life of the original.
+    original_id: u64,
     /// The position of its intent in the journal.
     tick: usize,
     /// The true time of its first save.
@@ -96,6 +98,7 @@ impl Model<'_> {
             self.ends().into_iter().filter(|end| end.snapshot.is_none() && !end.is_orphan);
         archived
             .chain(&self.files)
+            .filter(|backup| backup.cluster >= drill.original_id)
             .find(|backup| backup.last().revision > drill.original_revision || is_later(backup))
     }
 
@@ -266,6 +269,7 @@ impl World<'_> {
             cluster,
             started_ms,
             tick: self.shared.store.tick() - 1,
+            original_id: self.shared.cluster.borrow().now().id,
             original_revision: revisions.unwrap_or(0),
             saved_ms: None,
         });
