@@ -206,11 +206,13 @@ impl Model<'_> {
                 (self.has_true_clocks() || is_own_base) && self.leads_to(end.last(), newest);
             end.is_intact && !end.is_orphan && is_same_history && (is_equal || is_earlier)
         };
-        let has_notes = !open.iter().any(|end| self.has_lost_notes(end));
-        self.has_marker
-            && has_notes
-            && self.is_restorable(newest)
-            && open.iter().all(is_shown_older)
+        self.has_marker && self.is_restorable(newest) && open.iter().all(is_shown_older)
+    }
+
+    /// Whether a lost note leaves several timelines to the rules for releases, which may end in a doubt.
+    pub(super) fn may_doubt_ranks(&self) -> bool {
+        let has_several = self.objects.iter().any(|it| it.timeline != self.objects[0].timeline);
+        has_several && self.open_ends(&self.ends()).iter().any(|end| self.has_lost_notes(end))
     }
 
     /// Whether intact chunks, or the history in an intact base, lead from a state to the end of an object.

@@ -145,7 +145,7 @@ impl World<'_> {
                 Some(end) => violation(NEWEST, format!("{} is later than {restored:?}", end.path)),
                 None => self.check_state(model, restored),
             },
-            Err(error) if model.demands_newest(ends) => {
+            Err(error) if model.demands_newest(ends) && !model.may_doubt_ranks() => {
                 violation(UNREFUSED, format!("the newest state: {error}"))
             }
             Err(error) => {

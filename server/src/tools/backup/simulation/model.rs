@@ -342,11 +342,12 @@ impl<'a> Model<'a> {
     /// Whether a fault has removed the last order note of an object's writer, which then looks like a release.
     pub(super) fn has_lost_notes(&self, object: &Object) -> bool {
         let field = match object.writer {
-            Some(writer) if self.note_tick(writer).is_some() => return false,
             Some(writer) => format!("-{writer:08x}-"),
             None => format!("-{}", object.reading.time_ms),
         };
-        self.shared.ledger.borrow().lost_notes.iter().any(|name| name.contains(&field))
+        let is_own = |name: &String| name.starts_with("notes/order-") && name.contains(&field);
+        let has_note = self.shared.store.objects.borrow().keys().any(is_own);
+        !has_note && self.shared.ledger.borrow().lost_notes.iter().any(is_own)
     }
 
     pub(super) fn has_true_clocks(&self) -> bool {

@@ -32,6 +32,7 @@ pub(super) struct Drill {
     original_revision: i64,
     /// The original's ID at that time. A cut-off member of an earlier ID shows no life of the original.
     original_id: u64,
+    source_id: Option<u64>,
     /// The position of its intent in the journal.
     tick: usize,
     /// The true time of its first save.
@@ -96,10 +97,13 @@ impl Model<'_> {
         };
         let archived =
             self.ends().into_iter().filter(|end| end.snapshot.is_none() && !end.is_orphan);
-        archived
-            .chain(&self.files)
-            .filter(|backup| backup.cluster >= drill.original_id)
-            .find(|backup| backup.last().revision > drill.original_revision || is_later(backup))
+        let is_cut_off = |backup: &Object| {
+            let is_replaced =
+                backup.cluster < drill.original_id && Some(backup.cluster) != drill.source_id;
+            is_replaced && !backup.reading.has_quorum
+        };
+        let mut backups = archived.chain(&self.files).filter(|backup| !is_cut_off(backup));
+        backups.find(|backup| backup.last().revision > drill.original_revision || is_later(backup))
     }
 
     /// Whether the target is undamaged, and has recorded each rollback and each change of the ID.
@@ -139,7 +143,8 @@ impl Model<'_> {
         let is_intact =
             self.objects.iter().chain(&self.files).all(|it| it.is_intact && !it.is_orphan);
         let has_archive = stored.keys().any(|name| !name.starts_with(TARGET));
-        let is_archive_ordered = !has_archive || self.demands_newest(&self.ends());
+        let is_archive_ordered =
+            !has_archive || self.demands_newest(&self.ends()) && !self.may_doubt_ranks();
         is_described && has_owner && is_ordered && is_intact && is_archive_ordered
     }
 }
@@ -270,6 +275,7 @@ impl World<'_> {
             started_ms,
             tick: self.shared.store.tick() - 1,
             original_id: self.shared.cluster.borrow().now().id,
+            source_id: source.and_then(|backup| backup.cluster),
             original_revision: revisions.unwrap_or(0),
             saved_ms: None,
         });
