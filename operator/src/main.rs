@@ -1,5 +1,6 @@
 //! `quorate-operator`: runs the operator, or writes its CustomResourceDefinitions.
 
+mod admission;
 mod connections;
 mod kubeconfig;
 
@@ -153,7 +154,7 @@ async fn run(args: RunArgs) -> Result<(), Box<dyn std::error::Error>> {
     tokio::select! {
         served = metrics::serve(args.http_address) => served?,
         never = rights::watch(&context, &args.pod_namespace) => match never {},
-        result = work(context.clone(), &lease, args.member_fixed_user) => result?,
+        result = work(context.clone(), &lease, &args.pod_namespace, args.member_fixed_user) => result?,
     }
     lease.release().await;
     if let Some(traces) = traces {
@@ -166,9 +167,14 @@ async fn run(args: RunArgs) -> Result<(), Box<dyn std::error::Error>> {
 async fn work(
     context: Arc<Context>,
     lease: &WorkLease,
+    namespace: &str,
     has_fixed_user: bool,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        _ = terminate.recv() => return Ok(()),
+        () = admission::await_cluster_kind(&context.client, namespace) => {}
+    }
     loop {
         tokio::select! {
             biased;

@@ -25,8 +25,6 @@ NAME_REUSED = ADOPTION
 NO_CERTIFICATE = {"ApplyFailed", "CertificateProblem"}
 
 EXPECTED: dict[str, Expected] = {
-    # An API server that checks owner references refuses those of a new CRD for up to 30 s.
-    "install": {"*": {"ApplyFailed"}},
     # Routine work
     **{name: {"demo": NONE} for name in ("create", "quota", "scrape", "templated", "upgrade_operator", "uninstall")},
     "away": {"away": NONE},
@@ -118,7 +116,8 @@ EXPECTED: dict[str, Expected] = {
     "plugin_restore": {"undo": QUORUM_LOST | SCHEDULE | {"RestoreFailed"}},
     "restore_in_place": {"again": {"RestoreFailed"}, "again-beside": OUTAGE | {"AccessDenied"}},
     "restore_unplaced": {"unplaced": MEMBER_DOWN | {"WaitingForPod"}},
-    "rewind": {"shop": NONE, "drill": {"RestoreFailed"}},
+    # The archive holds the mistake, which is newer than the restored second.
+    "rewind": {"shop": {"NewerBackup"}, "drill": {"RestoreFailed"}},
     "standby": {"original": NONE, "standby": {"BootstrapInDoubt"}},
     "wrong_target": {"astray": SCHEDULE},
 }

@@ -12,6 +12,7 @@ const ROOT: &str = "operator/src/";
 const WITH_IO: &[&[&str]] = &[
     &[
         "main",
+        "admission",
         "connections",
         "kubeconfig",
         "lib",
