@@ -498,6 +498,11 @@ class Suite(
             status = get("qbs", "charted")["status"]
             check(status["kept"] >= 1, "no backup is left")
             check("message" not in status, f"the message is outdated: {status}")
+            # The uninstall would end a running backup, which rightly raises a warning.
+            kubectl("patch", "qbs", "charted", "--type=merge", "-p", json.dumps({"spec": {"suspend": True}}))
+            until(60, "the CronJob is suspended", lambda: get("cronjob", "charted")["spec"]["suspend"])
+            until(120, "the last Job ends", lambda: not get("cronjob", "charted")["status"].get("active"))
+            until(60, "its result is recorded", lambda: all(backup.get("phase") == "Complete" for backup in scheduled().values()))
         finally:
             run("helm", "uninstall", "charted", "-n", NAMESPACE)
             kubectl("delete", "qb", "-l", "quorate.io/schedule=charted")
