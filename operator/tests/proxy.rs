@@ -73,5 +73,7 @@ fn proxy_url_overrides_the_variables() {
 #[test]
 fn exempt_server_is_dialed_directly() {
     let variables = [("HTTPS_PROXY", UNUSED), ("NO_PROXY", "127.0.0.1,")];
-    assert!(first_line("server: 'http://ADDRESS'", &variables).starts_with("GET /api"));
+    let line = first_line("server: 'http://ADDRESS'", &variables);
+    // The check of the rights and the admission probe start together.
+    assert!(line.starts_with("GET /api") || line.starts_with("POST /api"), "{line}");
 }
