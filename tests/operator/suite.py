@@ -367,6 +367,7 @@ class Suite(
             ctl(0, "put", "twin/both", "yes")
             undo.enter_context(scheduled("twin", self.target("twin"), retention={"keepLast": 1}))
             start("twin", "twin-old")
+            until(30, "the schedule has noted the cluster", lambda: complete("twin-old").get("clusterUID"))
             saved, ca = complete("twin-old"), pki.read("twin-ca")
             original = ctl(0, "member", "list"), claims("twin")
             self.copy_cluster("twin", other, undo)
@@ -395,7 +396,8 @@ class Suite(
                     start("twin", name)
                     complete(name)
                 until(120, "retention runs", lambda: "twin-new1" not in kubectl("get", "qb"))
-                check(complete("twin-old") == saved | {"inherited": True}, "the inherited backup has changed")
+                inherited = complete("twin-old")
+                check(inherited == saved | {"inherited": True}, f"the inherited backup has changed from {saved} to {inherited}")
             check(keys() == [["twin/both", "twin/original"]] * 3, f"the original has {keys()}")
             check((ctl(0, "member", "list"), claims("twin")) == original, "members of the original changed")
 

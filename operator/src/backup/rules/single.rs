@@ -7,7 +7,7 @@ use kube::ResourceExt as _;
 use quorate_proto::jobs::{Fault, WarningKind};
 use serde_json::json;
 
-use crate::api::added::AddedBackupStatus;
+use crate::api::added::{AddedBackupStatus, ExtendedBackup};
 use crate::api::backup::{BackupStatus, QuorateBackup};
 use crate::api::cluster::{LastBackup, QuorateCluster};
 use crate::api::extended::Extended;
@@ -43,7 +43,7 @@ pub(in crate::backup) fn decide(
     // Find the next status.
     let mut new = old.clone();
     if is_inherited(backup) {
-        new.released = inherited_status(backup, now);
+        new = inherited_status(backup, now);
     } else {
         annotate(&mut plan, backup, ORIGIN, format!("{name}/{}", backup.uid().unwrap_or_default()));
         if !is_finished(&old) {
@@ -96,15 +96,21 @@ fn annotate(plan: &mut Plan, backup: &QuorateBackup, key: &str, value: String) {
 }
 
 /// An inherited backup never runs: its name stands for the data of an earlier time.
-fn inherited_status(backup: &QuorateBackup, now: Timestamp) -> BackupStatus {
-    let noted = || serde_json::from_str(backup.annotations().get(RESULT)?).ok().filter(is_finished);
-    let status = backup.status.clone().filter(is_finished).or_else(noted).unwrap_or_else(|| {
+///
+/// The record keeps its warnings and its cluster. No schedule counts or deletes an inherited record, whatever its fields.
+fn inherited_status(backup: &ExtendedBackup, now: Timestamp) -> Status {
+    let noted = backup.annotations().get(RESULT).and_then(|text| serde_json::from_str(text).ok());
+    let mut known = [backup.extended_status()].into_iter().chain(noted);
+    let mut status = known.find(|status| is_finished(status)).unwrap_or_else(|| {
         let message = "this record was restored without its result, and does not run again; restore its file by \
                        bootstrap.fromBackup.snapshot";
         let status = BackupStatus { message: Some(message.to_owned()), ..BackupStatus::default() };
-        finished(status, "Failed", now)
+        Extended { released: finished(status, "Failed", now), ..backup.extended_status() }
     });
-    BackupStatus { inherited: Some(true), ..status }
+    status.released.inherited = Some(true);
+    // This field promises another attempt.
+    status.added.deletion_problem = None;
+    status
 }
 
 fn is_job_of(job: &Job, backup: &QuorateBackup) -> bool {

@@ -6,9 +6,12 @@ use serde_json::{Value, json};
 use crate::api::added::{ExtendedBackup, ExtendedSchedule};
 use crate::api::backup::QuorateBackup;
 use crate::api::cluster::{QuorateCluster, Snapshot};
-use crate::api::keys::ORIGIN;
+use crate::api::keys::{ORIGIN, RESULT};
+use crate::backup::observed::ObservedBackup;
+use crate::backup::plan::Action;
 use crate::backup::rules::cron_jobs::{is_own, saving};
 use crate::backup::rules::records::record;
+use crate::backup::rules::single;
 use crate::backup::state::is_inherited;
 use crate::backup::{job, snapshot};
 
@@ -97,6 +100,33 @@ fn foreign_cron_job_is_left_alone() {
     assert!(is_own(&found, &own));
     found.spec.job_template.metadata = None;
     assert!(!is_own(&found, &own));
+}
+
+#[test]
+fn restored_record_keeps_its_warnings() {
+    let result = json!({"phase": "Complete", "possiblyStale": true, "warning": "plaintext", "clusterID": "a"});
+    let mut noted = result.clone();
+    noted["conditions"] = ended("Complete");
+    // Velero restores the annotations, but neither the UID nor the status.
+    let mut restored = json!(backup("old", "Complete", false));
+    restored["metadata"] = json!({"name": "old", "uid": "2", "annotations": {ORIGIN: "old/1", RESULT: noted.to_string()}});
+    restored["status"].take();
+    let observed = ObservedBackup {
+        backup: serde_json::from_value(restored).unwrap(),
+        run: None,
+        schedules: Vec::new(),
+        cluster: None,
+        held_volumes: Default::default(),
+    };
+
+    let decision = single::decide(&observed, &[], TIME.parse().unwrap());
+    let Action::PatchStatus { patch, .. } = &decision.actions[0] else {
+        panic!("no status is written")
+    };
+    assert_eq!(patch["status"]["inherited"], true);
+    for (field, value) in result.as_object().unwrap() {
+        assert_eq!(&patch["status"][field], value, "{field}");
+    }
 }
 
 #[test]
