@@ -4,7 +4,7 @@
 //! minute.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use k8s_openapi::jiff::Timestamp;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use quorate_proto::jobs::{ArchivedRange, ArchiverStatus, Fault};
 
 use super::outcome::one_line;
@@ -89,6 +89,17 @@ pub(super) enum Observation {
     },
 }
 
+/// Returns the start of an archive that has no restorable second yet. The status keeps that time as its lag.
+///
+/// A new target or key begins a new archive under the old Deployment, whose age must not count as lag.
+fn start_of_empty(location: &str, old: &ArchiveStatus, now: Timestamp) -> Option<Timestamp> {
+    if old.location != location {
+        return Some(now);
+    }
+    let lag_s = old.lag_seconds.filter(|_| old.to.is_none())?;
+    old.observed.as_ref()?.0.checked_sub(SignedDuration::from_secs(lag_s)).ok()
+}
+
 /// Returns the status of the archive with this name and location.
 pub(super) fn status(
     (archive, location): (String, String),
@@ -96,6 +107,7 @@ pub(super) fn status(
     observation: Observation,
     now: Timestamp,
 ) -> ArchiveStatus {
+    let start = old.and_then(|old| start_of_empty(&location, old, now)).unwrap_or(Timestamp::MIN);
     let old = old.filter(|old| old.location == location);
     // The archive stays restorable without its archiver.
     let known = ArchiveStatus { archive, location, ..old.cloned().unwrap_or_default() };
@@ -105,6 +117,7 @@ pub(super) fn status(
             return ArchiveStatus { lag_seconds: None, observed: None, problem, ..known };
         }
         Observation::Silent { cause, since, deployment, port } => {
+            let since = since.max(start);
             let newest = known.to.as_ref().map_or(since, |time| time.0);
             let is_overdue = age_s(newest.max(since)) > SILENCE_S_MAX;
             let problem = match cause {
@@ -117,6 +130,7 @@ pub(super) fn status(
             (known, age_s(newest), problem)
         }
         Observation::Answered { report, since } => {
+            let since = since.max(start);
             let ArchiverStatus { ranges, lag_seconds, problem, defects, fault, .. } = report;
             // Without a base the archiver counts from its start, so each crash would reset the lag.
             let lag_s =
@@ -288,5 +302,22 @@ mod tests {
         let moved =
             status(("a".to_owned(), "s3://c/a".to_owned()), Some(&healthy), silent(None), at(11.0));
         assert_eq!(moved.to, None);
+    }
+
+    #[test]
+    fn new_archive_has_its_own_time_to_start() {
+        let silent = |location: &str, old: Option<&ArchiveStatus>, now_s: i64| {
+            let since = Timestamp::UNIX_EPOCH;
+            let observation =
+                Observation::Silent { cause: None, since, deployment: String::new(), port: 1 };
+            let names = (String::new(), location.to_owned());
+            super::status(names, old, observation, Timestamp::from_second(now_s).unwrap())
+        };
+        let mut found = silent("old", None, 86_400);
+        assert_eq!(found.lag_seconds, Some(86_400));
+        for (lag_s, has_problem) in [(0, false), (60, false), (120, true), (180, true)] {
+            found = silent("new", Some(&found), 86_400 + lag_s);
+            assert_eq!((found.lag_seconds, found.problem.is_some()), (Some(lag_s), has_problem));
+        }
     }
 }
