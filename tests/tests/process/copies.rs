@@ -109,7 +109,7 @@ fn members_of_different_snapshots_refuse_each_other() -> Outcome {
 #[test]
 fn member_that_missed_update_follows_moved_leader() -> Outcome {
     let (moved, absent, third) = (0, 1, 2);
-    let mut cluster = Cluster::start_direct(&quorate(), 3)?;
+    let mut cluster = Cluster::start_direct(&quorate().patient(), 3)?;
     cluster.move_leader(third)?;
     cluster.kill(absent)?;
     let url = Ports::free()?.peer_url();
@@ -121,11 +121,10 @@ fn member_that_missed_update_follows_moved_leader() -> Outcome {
     cluster.terminate(moved)?;
     cluster.respawn_with(moved, &[&format!("--listen-peer-urls={url}")])?;
     cluster.wait_healthy(moved)?;
-    // The third member no longer campaigns, so the moved member leads.
-    cluster.terminate(third)?;
-    cluster.respawn_with(third, &["--election-timeout=50000"])?;
-    ensure!(cluster.leader_among(&[moved, third])? == moved);
+    cluster.move_leader_among(&[moved, third], moved)?;
+    let term = cluster.status(moved)?.raft_term;
     cluster.restart(absent)?;
     ensure!(put(&cluster[absent], "value")? == 2);
+    ensure!(cluster.status(absent)?.raft_term == term, "another leader has sent the update");
     Ok(())
 }

@@ -204,10 +204,15 @@ impl Cluster {
 
     /// Makes a member the leader.
     pub fn move_leader(&self, to: usize) -> anyhow::Result<()> {
+        self.move_leader_among(&Vec::from_iter(0..self.members.len()), to)
+    }
+
+    /// As [`Cluster::move_leader`], while only these members run.
+    pub fn move_leader_among(&self, members: &[usize], to: usize) -> anyhow::Result<()> {
         let target_id = id(&self.status(to)?);
         let deadline = Instant::now() + ELECTION_DEADLINE;
         loop {
-            let leader = self.leader()?;
+            let leader = self.leader_among(members)?;
             if leader == to {
                 return Ok(());
             }
