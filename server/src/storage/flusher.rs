@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use super::fs::{SharedFs, is_out_of_files, is_storage_full};
 use super::index_file::{
-    CHUNK_BYTES_MAX, INDEX_FILE_INTERVAL_BYTES, IndexFileError, IndexFileHead, IndexFileReport,
-    IndexFileWriter,
+    CHUNK_BYTES_MAX, INDEX_FILE_INTERVAL_BYTES, IncrementBudget, IndexFileError, IndexFileHead,
+    IndexFileReport, IndexFileWriter,
 };
 use super::state::{
     FlushError, FlushProgress, FlushReport, OpenError, Rewrite, RewriteError, RewriteProgress,
@@ -79,15 +79,26 @@ pub struct Flusher {
     rewrite: Rewriting,
 }
 
+struct RunningIndexFile {
+    read: IndexFileRead,
+    writer: IndexFileWriter,
+    /// The number of rows, if the file is an increment.
+    increment_rows: Option<u64>,
+}
+
 #[derive(Default)]
 struct IndexFileProgress {
-    under_way: Option<(IndexFileRead, IndexFileWriter)>,
+    under_way: Option<RunningIndexFile>,
+    /// `None` after a start or a failure, when the newest file on the disk is uncertain. The next file is then a whole one.
+    increments: Option<IncrementBudget>,
     /// Set if an index file is requested. Its writing begins after the running compactions are finished.
     wanted: Option<CompactionHold>,
     /// The flushed revision at which the last index file was begun, even if it failed.
     tried_at: i64,
     flushed_bytes: u64,
-    /// The length of the last index file since the start.
+    /// The flushes since the last index file was begun, by [`IncrementBudget::rows_of`].
+    flushed_rows: u64,
+    /// The length of the last whole index file since the start.
     file_bytes: u64,
     /// The revision of the newest index file, or 0 if there is none.
     revision: i64,
@@ -150,6 +161,10 @@ pub enum FlusherError {
 }
 
 impl IndexFileProgress {
+    fn has_increments(&self) -> bool {
+        self.increments.is_some_and(|budget| !budget.is_unspent())
+    }
+
     /// Returns whether the requested index file can be begun or has to be given up.
     fn may_begin(&self) -> bool {
         self.wanted.as_ref().is_some_and(|hold| hold.is_settled() || !hold.is_valid())
@@ -216,7 +231,9 @@ impl Flusher {
 
     /// Requests an index file, if rows were flushed since the last one.
     pub fn request_index_file(&mut self) {
-        if self.store.revision() > self.index_file.revision && self.index_file.wanted.is_none() {
+        let ends_increments = self.rewrite.is_stopping && self.index_file.has_increments();
+        let is_needed = self.store.revision() > self.index_file.revision || ends_increments;
+        if is_needed && self.index_file.wanted.is_none() {
             self.index_file.wanted = Some(self.view.hold_compactions());
         }
     }
@@ -298,6 +315,8 @@ impl Flusher {
         self.begin_hashes();
         self.rewrite.pause_flushes = self.rewrite.pause_flushes.saturating_sub(1);
         self.index_file.flushed_bytes += report.bytes;
+        self.index_file.flushed_rows +=
+            IncrementBudget::rows_of(report.rows, report.deletions.len());
         self.index_file.pause_flushes = self.index_file.pause_flushes.saturating_sub(1);
         let intervals = (self.index_file.file_bytes / INDEX_FILE_BYTES_PER_INTERVAL).max(1);
         let is_due = self.index_file.flushed_bytes / intervals
@@ -359,7 +378,7 @@ impl Flusher {
     }
 
     fn try_index_file_step(&mut self) -> Result<Step, FlusherError> {
-        let Some((read, writer)) = &mut self.index_file.under_way else {
+        let Some(RunningIndexFile { read, writer, .. }) = &mut self.index_file.under_way else {
             return self.begin_index_file();
         };
         let mut chunk = Vec::new();
@@ -376,12 +395,18 @@ impl Flusher {
         if more {
             return Ok(Step::Busy);
         }
-        let Some((read, writer)) = self.index_file.under_way.take() else { return Ok(Step::Busy) };
+        let Some(file) = self.index_file.under_way.take() else { return Ok(Step::Busy) };
+        let RunningIndexFile { read, writer, increment_rows } = file;
         let report = writer.finish()?;
         (self.index_file.revision, self.index_file.failures) = (read.revision(), 0);
         // A file that was requested before a failure may succeed during the pause. The next compaction needs a new one.
         self.index_file.pause_flushes = 0;
-        self.index_file.file_bytes = report.bytes;
+        if let Some((budget, rows)) = self.index_file.increments.zip(increment_rows) {
+            self.index_file.increments = Some(budget.after(rows, report.bytes));
+        } else {
+            self.index_file.increments = Some(IncrementBudget::default());
+            self.index_file.file_bytes = report.bytes;
+        }
         Ok(Step::IndexFileWritten(report))
     }
 
@@ -393,7 +418,16 @@ impl Flusher {
             // Nothing was written, so the next attempt need not wait.
             return Ok(Step::IndexFileSkipped("a compaction took too long".to_owned()));
         }
-        let read = hold.read_index(flushed_revision);
+        let base_revision = self.index_file.revision;
+        let rows = std::mem::take(&mut self.index_file.flushed_rows);
+        let budget = self.index_file.increments.filter(|_| !self.rewrite.is_stopping);
+        if budget.is_some() && flushed_revision == base_revision {
+            // The request came while the last file was written, and that file has all rows.
+            return Ok(Step::Busy);
+        }
+        let mut read = hold.read_index(flushed_revision);
+        let is_small = budget.is_some_and(|budget| budget.allows(rows, self.view.key_count()));
+        let is_increment = is_small && read.limit_to_increment(base_revision);
         self.store.note_index_file(self.index_file.revision);
         let head = IndexFileHead {
             flushed_revision,
@@ -401,14 +435,19 @@ impl Flusher {
             generation: self.store.generation(),
             cluster_id: self.options.cluster_id,
         };
-        let writer = IndexFileWriter::begin(self.fs.clone(), &self.options.index_dir, head)?;
-        self.index_file.under_way = Some((read, writer));
+        let mut writer = IndexFileWriter::begin(self.fs.clone(), &self.options.index_dir, head)?;
+        if is_increment {
+            writer.name_as_increment(base_revision);
+        }
+        let increment_rows = is_increment.then_some(rows);
+        self.index_file.under_way = Some(RunningIndexFile { read, writer, increment_rows });
         Ok(Step::Busy)
     }
 
     fn give_up_index_file(&mut self, reason: &str) -> Step {
         let index_file = &mut self.index_file;
         index_file.under_way = None;
+        index_file.increments = None;
         index_file.pause_flushes = INDEX_FILE_RETRY_FLUSHES << index_file.failures;
         index_file.failures = (index_file.failures + 1).min(INDEX_FILE_RETRY_DOUBLINGS);
         Step::IndexFileSkipped(reason.to_owned())
@@ -460,7 +499,7 @@ mod tests {
     use super::*;
     use crate::logic::mvcc::read::PIN_MS_MAX;
     use crate::logic::mvcc::tests::store::Store;
-    use crate::logic::mvcc::{KeySpace, Limits, Put};
+    use crate::logic::mvcc::{KeySpace, Limits, Put, Rows};
     use crate::storage::state::{Identity, StoreOptions};
     use crate::storage::tests::test_fs::TestFs;
 
@@ -485,7 +524,7 @@ mod tests {
             };
             let path = Path::new("member/state.redb");
             let store = StateStore::open(fs.shared(), path, &options).unwrap().store;
-            let view = View::new(KeySpace::new(Limits::window(1 << 20)));
+            let view = View::new(KeySpace::new(Limits::window(0)));
             let options = FlusherOptions {
                 index_file_interval_bytes: 1,
                 ..FlusherOptions::new("member".into(), 7)
@@ -518,6 +557,18 @@ mod tests {
             });
             while !matches!(self.flusher.step().unwrap(), Step::Flushed(_)) {}
             self.view.flushed(revision, &unflushed.deletions);
+        }
+
+        /// Does all work, and returns the length of the new index files.
+        fn index_file_bytes(&mut self) -> u64 {
+            let mut bytes = 0;
+            loop {
+                match self.flusher.step().unwrap() {
+                    Step::Idle => return bytes,
+                    Step::IndexFileWritten(report) => bytes += report.bytes,
+                    _ => {}
+                }
+            }
         }
 
         /// Completes the requested index file, with a pause of `pause_ms` between two steps. Returns `None` if
@@ -563,14 +614,46 @@ mod tests {
                 member.put(put % keys);
                 if put % 20 == 0 {
                     member.flush();
-                    let is_written = member.index_file(0).is_some() && put > 0;
-                    written += if is_written { member.flusher.index_file.file_bytes } else { 0 };
+                    let bytes = member.index_file_bytes();
+                    written += if put > 0 { bytes } else { 0 };
                 }
             }
             written / 1000
         };
         let (small, large) = (written_per_put(400), written_per_put(4000));
         assert!(small > 0 && large > 0 && large < 2 * small, "{small} and {large} bytes");
+    }
+
+    #[test]
+    fn few_changes_get_a_few_increments() {
+        let mut member = Member::new();
+        let mut is_whole_after = |puts: usize| {
+            (0..puts).for_each(|put| member.put(put % 200));
+            member.flush();
+            member.index_file_bytes();
+            let names = member.fs.shared().read_dir(Path::new("member")).unwrap();
+            !names.iter().any(|name| name.to_string_lossy().contains('+'))
+        };
+        let are_whole = [200, 1, 1, 1, 1, 1, 5000, 1].map(&mut is_whole_after);
+        assert_eq!(are_whole, [true, false, false, false, false, true, true, false]);
+        member.put(0);
+        member.flush();
+        assert!((1..100).contains(&member.index_file_bytes()));
+        member.flusher.begin_stop();
+        assert!(member.index_file_bytes() > 5000, "a stop writes a whole file");
+    }
+
+    #[test]
+    fn large_compaction_ends_the_increments() {
+        let mut member = Member::new();
+        (0..20_000).for_each(|put| member.put(put % 200));
+        member.view.write().compact(20_000).unwrap();
+        member.flush();
+        let with_history = member.index_file_bytes();
+        member.view.write().compact_step(usize::MAX, None);
+        member.put(0);
+        member.flush();
+        assert!((2000..with_history / 10).contains(&member.index_file_bytes()));
     }
 
     /// Once, the pin was taken when the index file was requested, and expired before the file was complete.
@@ -607,22 +690,22 @@ mod tests {
     }
 
     #[test]
-    fn flushes_shorten_the_hash_of_a_compaction() {
+    fn compaction_hashes_flushed_rows_without_reading() {
         let mut member = Member::new();
         for _ in 0..10 {
             (0..20).for_each(|put| member.put(put % 3));
             member.flush();
         }
-        let finish = |mut read: HashRead| {
-            let reader = member.flusher.store().reader();
-            (1..).find_map(|steps| Some((steps, read.step(&reader).unwrap()?))).unwrap()
+        while member.view.is_evictable() {
+            member.view.evict();
+        }
+        let finish = |mut read: HashRead, rows: &dyn Rows| {
+            std::iter::repeat_with(|| read.step(rows).unwrap()).find_map(|result| result)
         };
         let revision = member.view.current_revision();
-        let (full_steps, full) = finish(member.view.hash_kv(revision).unwrap());
+        let full = finish(member.view.hash_kv(revision).unwrap(), &member.flusher.store().reader());
         member.view.write().compact(revision).unwrap();
-        let (steps, result) = finish(member.view.hash_compaction(revision).unwrap());
-        assert_eq!(result, full);
-        assert!(steps * 4 < full_steps, "{steps} of {full_steps} steps");
+        assert_eq!(finish(member.view.hash_compaction(revision).unwrap(), &Store::default()), full);
     }
 
     #[test]

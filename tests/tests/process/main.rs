@@ -31,6 +31,7 @@ mod gateway;
 mod gzip;
 mod habits;
 mod http2;
+mod index_files;
 mod lost_majority;
 mod membership;
 mod memory;

@@ -19,6 +19,14 @@
 //!
 //! The hold expires after a minute of waiting. From the first chunk on, it lasts for ten minutes, and a
 //! minute for each GiB of rows.
+//!
+//! # Increments
+//!
+//! An increment has all rows between two revisions, so its cost follows the changes. A start builds the same index from a
+//! file and its increments as from a whole file of the last increment's revision:
+//!
+//! - An increment begins at or above the last compaction. So it lacks no row, and above all no tombstone.
+//! - That compaction has deleted its rows durably. So the start drops these rows from the index, and deletes nothing.
 
 use std::sync::Arc;
 
@@ -28,7 +36,7 @@ use super::compaction::Compaction;
 use super::index::{ChunkBounds, Index, IndexChunkError, ResumePosition, Version};
 use super::read::{Pin, ReadError, View};
 use super::stored::{self, Numbers};
-use super::{Bounds, KeySpace, Limits, Revision, Row, RowKey};
+use super::{Bounds, KeySpace, Limits, Row, RowKey};
 
 /// The keys that one chunk examines.
 const CHUNK_KEYS: usize = if cfg!(test) { 5 } else { 1000 };
@@ -47,6 +55,8 @@ pub struct CompactionHold {
 /// The contents of an index file, read in chunks.
 pub struct IndexFileRead {
     hold: CompactionHold,
+    /// The file has the rows above this revision. 0 for a whole file.
+    base_revision: i64,
     revision: i64,
     position: Option<ResumePosition>,
 }
@@ -80,11 +90,20 @@ impl CompactionHold {
         assert!(self.is_settled(), "an index file is written between two compactions");
         let ms_max = 10 * 60_000 + self.view.sizes().total_bytes.div_ceil(1 << 30) * 60_000;
         self.pin.extend(ms_max);
-        IndexFileRead { hold: self, revision, position: None }
+        IndexFileRead { hold: self, base_revision: 0, revision, position: None }
     }
 }
 
 impl IndexFileRead {
+    /// Makes this an increment of the file at `base_revision`. Returns false if a compaction has passed that file.
+    pub(crate) fn limit_to_increment(&mut self, base_revision: i64) -> bool {
+        let has_all_rows = self.compact_revision() <= base_revision;
+        if has_all_rows {
+            self.base_revision = base_revision;
+        }
+        has_all_rows
+    }
+
     /// Returns the revision of the index file.
     pub fn revision(&self) -> i64 {
         self.revision
@@ -107,8 +126,8 @@ impl IndexFileRead {
             rows_max: key_space.bounds().step(CHUNK_ROWS),
             bytes_max: CHUNK_BYTES,
         };
-        let (from, upto) = (self.position.as_ref(), Revision::end_of(self.revision));
-        self.position = key_space.index().encode_chunk(from, bounds, upto, out);
+        let mains = self.base_revision + 1..=self.revision;
+        self.position = key_space.index().encode_chunk(self.position.as_ref(), bounds, mains, out);
         Ok(self.position.is_some())
     }
 }
@@ -175,6 +194,22 @@ impl Restorer {
         self.index.decode_chunk(chunk)
     }
 
+    /// Adds a chunk of the next increment. Fails as [`Restorer::index_chunk`].
+    pub(crate) fn increment_chunk(&mut self, chunk: &[u8]) -> Result<(), IndexChunkError> {
+        self.index.merge_chunk(chunk)
+    }
+
+    /// Drops the rows that the finished compaction at `revision` has deleted from the state store.
+    pub(crate) fn drop_compacted(&mut self, revision: i64) {
+        let mut from = None;
+        loop {
+            from = self.index.compact(from.as_deref(), CHUNK_ROWS, revision, &mut Vec::new());
+            if from.is_none() {
+                return;
+            }
+        }
+    }
+
     /// Adds a row that is newer than the index file and than every row before.
     ///
     /// # Errors
@@ -219,8 +254,7 @@ impl Restorer {
                 return None;
             }
             let mut chunk = Vec::new();
-            let upto = Revision::end_of(revision);
-            position = self.index.encode_chunk(position.as_ref(), bounds, upto, &mut chunk);
+            position = self.index.encode_chunk(position.as_ref(), bounds, 1..=revision, &mut chunk);
             has_more = position.is_some();
             Some(chunk)
         };

@@ -3,7 +3,7 @@
 //! 1. Lock and check the data directory, or create it.
 //! 2. Open the state store. If the member has received a state snapshot, the snapshot first replaces it. The
 //!    store has the records, the rows up to the flushed revision F, and the applied index A.
-//! 3. Read the newest usable index file: the key index as of a revision up to F.
+//! 3. Read the newest usable index file with its increments: the key index as of a revision up to F.
 //! 4. Read the rows between that revision and F from the state store, to complete the key index. Compare them with the seal.
 //! 5. Attach the keys to their leases.
 //! 6. Read the log. The replica applies the entries after A again.
@@ -28,7 +28,7 @@ use crate::logic::replica;
 use crate::logic::state_machine::{ConfChange, ConfChangeKind, Member, Restored};
 use crate::storage::data_dir::{DataDir, FIRST_LEVEL, Identity, MadeWith};
 use crate::storage::fs::SharedFs;
-use crate::storage::index_file::{self, IndexFileReader, load_newest};
+use crate::storage::index_file::{self, Increments, IndexFileReader, load_increments, load_newest};
 use crate::storage::state::{
     self, OpenError, Opened, RowSum, StateStore, StoreOptions, check_count,
 };
@@ -305,16 +305,16 @@ fn restore(
 ) -> Result<KeySpace, RecoverError> {
     let rows = &store.reader();
     let mut loaded = load_newest(&setup.fs, &index_dir, expected)?;
-    loaded.reader.take_if(|reader| !store.can_check_after(reader.head().flushed_revision));
+    let mut increments = load_increments(&setup.fs, &index_dir, expected, &mut loaded)?;
+    increments.take_if(|chain| !store.can_check_after(chain.head.flushed_revision));
     reporter.report.rejected_index_files =
         loaded.rejected.iter().map(ToString::to_string).collect();
     // An index file is outdated if a later compaction has begun to delete rows. The store may lack tombstones
     // from after the index file, and then deleted keys would exist again.
-    let usable =
-        |reader: &IndexFileReader| stored_revisions.compact_begun <= reader.head().flushed_revision;
-    if let Some(reader) = loaded.reader.filter(usable) {
-        let head = reader.head();
-        match restore_index_file(setup.limits, reader) {
+    let usable = |chain: &Increments| stored_revisions.compact_begun <= chain.head.flushed_revision;
+    if let Some((reader, increments)) = loaded.reader.zip(increments.filter(usable)) {
+        let head = increments.head;
+        match restore_index_file(setup.limits, reader, increments) {
             Ok(restorer) => {
                 reporter.report.index_file_revision = head.flushed_revision;
                 // The index file still has entries that were compacted after it was written. Compact again
@@ -371,12 +371,24 @@ pub(crate) fn attach_keys(key_space: &KeySpace, lessor: &mut Lessor) {
     }
 }
 
-fn restore_index_file(limits: Limits, reader: IndexFileReader) -> Result<Restorer, String> {
+fn restore_index_file(
+    limits: Limits,
+    reader: IndexFileReader,
+    increments: Increments,
+) -> Result<Restorer, String> {
+    let whole = reader.head();
     let path = reader.path().display().to_string();
     let mut restorer = KeySpace::restore(limits);
     for chunk in reader {
         let chunk = chunk.map_err(|error| format!("{path}: {error}"))?;
         restorer.index_chunk(&chunk).map_err(|error| format!("{path}: {error}"))?;
+    }
+    for chunk in increments.chunks {
+        let added = restorer.increment_chunk(&chunk);
+        added.map_err(|error| format!("an increment of {path}: {error}"))?;
+    }
+    if increments.head.compact_revision > whole.compact_revision {
+        restorer.drop_compacted(increments.head.compact_revision);
     }
     Ok(restorer)
 }

@@ -4,7 +4,7 @@
 //! it reads only the rows after the revision of the file.
 //!
 //! An index file is a cache. A start uses the newest file that is complete, belongs to this state store, and is
-//! not newer than the store. If no file qualifies, the start reads all rows.
+//! not newer than the store. If no file qualifies, the start reads all rows. Small `increments` can continue a file.
 //!
 //! ```text
 //! 000000000000002a-0000000000000003.idx      revision 42 of the state store's generation 3
@@ -22,11 +22,14 @@ use std::path::{Path, PathBuf};
 
 use super::fs::{File, OpenMode, SharedFs};
 
+mod increments;
 mod read;
 mod received;
 #[cfg(test)]
 mod tests;
 
+use increments::IncrementName;
+pub(crate) use increments::{IncrementBudget, Increments, load_increments};
 pub use read::{Expected, IndexFileReader, Loaded, RejectReason, Rejected, load_newest};
 pub(crate) use received::{ReceivedIndex, adopt};
 
@@ -92,6 +95,7 @@ pub struct IndexFileWriter {
     offset: u64,
     checksum: u32,
     chunks: u64,
+    is_increment: bool,
 }
 
 impl IndexFileWriter {
@@ -120,9 +124,18 @@ impl IndexFileWriter {
             offset: 0,
             checksum: 0,
             chunks: 0,
+            is_increment: false,
         };
         writer.append(&encode_head(&head))?;
         Ok(writer)
+    }
+
+    /// Makes this file an increment of the index file at `base_revision`.
+    pub(crate) fn name_as_increment(&mut self, base_revision: i64) {
+        let IndexFileHead { flushed_revision: revision, generation, .. } = self.head;
+        assert!(base_revision < revision, "an increment has rows");
+        self.path = self.folder.join(IncrementName { base_revision, revision, generation }.text());
+        self.is_increment = true;
     }
 
     /// Appends the next part of the index.
@@ -151,7 +164,10 @@ impl IndexFileWriter {
         self.complete()?;
         self.fs.rename(&self.part, &self.path).map_err(failed(&self.part, "rename"))?;
         self.fs.sync_dir(&self.folder).map_err(failed(&self.folder, "sync"))?;
-        self.remove_older()?;
+        if !self.is_increment {
+            self.remove_older()?;
+            increments::remove(&self.fs, &self.folder)?;
+        }
         Ok(IndexFileReport { path: self.path.clone(), bytes: self.offset })
     }
 
@@ -210,6 +226,7 @@ pub(crate) fn remove_all(fs: &SharedFs, folder: &Path) -> Result<(), IndexFileEr
         let path = folder.join(name(revision, generation));
         fs.remove_file(&path).map_err(failed(&path, "remove"))?;
     }
+    increments::remove(fs, folder)?;
     fs.sync_dir(folder).map_err(failed(folder, "sync"))
 }
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
+use super::increments::IncrementName;
 use super::{
     CHUNK_BYTES_MAX, FOOTER_BYTES, FORMAT, FORMAT_MIN, FRAME_BYTES, HEADER_BYTES, IndexFileError,
     IndexFileHead, MAGIC, PART_SUFFIX, failed, frame, parse_name,
@@ -106,6 +107,9 @@ pub fn load_newest(
     for entry in names.iter().rev() {
         let Some(file_name) = entry.file_name() else { continue };
         let path = folder.join(file_name);
+        if IncrementName::parse(entry).is_some() {
+            continue;
+        }
         if file_name.to_str().is_some_and(|name| name.ends_with(PART_SUFFIX)) {
             // An interrupted writer left this file. If removing it fails, the next start tries again.
             let _ = fs.remove_file(&path);
@@ -123,17 +127,26 @@ pub fn load_newest(
                 Err(reason) => reason,
             },
         };
+        loaded.reject(fs, path, reason);
+    }
+    Ok(loaded)
+}
+
+impl Loaded {
+    pub(super) fn reject(&mut self, fs: &SharedFs, path: PathBuf, reason: RejectReason) {
         // A file that is newer than the store must go too: once the store reaches its revision, the file would
         // look usable, but describe another history.
         if !matches!(reason, RejectReason::Io(_)) {
             let _ = fs.remove_file(&path);
         }
-        loaded.rejected.push(Rejected { path, reason });
+        self.rejected.push(Rejected { path, reason });
     }
-    Ok(loaded)
 }
 
-fn check_name((revision, generation): (i64, u64), expected: Expected) -> Result<(), RejectReason> {
+pub(super) fn check_name(
+    (revision, generation): (i64, u64),
+    expected: Expected,
+) -> Result<(), RejectReason> {
     if generation != expected.generation {
         return Err(RejectReason::Foreign);
     }
@@ -144,7 +157,7 @@ fn check_name((revision, generation): (i64, u64), expected: Expected) -> Result<
 }
 
 /// Opens an index file and verifies its header, all chunks and the footer.
-fn open(
+pub(super) fn open(
     fs: &SharedFs,
     path: &Path,
     (revision, generation): (i64, u64),

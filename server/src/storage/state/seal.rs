@@ -27,7 +27,7 @@ use super::error::Fault;
 use crate::logic::mvcc::{Revision, RowKey, stable_hash};
 use crate::logic::state_machine::Table;
 
-/// The index files with a sum: two kept files, and two later attempts.
+/// The index files with a sum: the last complete file or increment, and the newest other attempts.
 const INDEX_FILES_MAX: usize = 4;
 
 /// The names of the persisted numbers, in the order of [`Seal::numbers`].

@@ -262,6 +262,14 @@ impl Entry {
         }
     }
 
+    /// Returns the main revision of the newest row, without unpacking that row.
+    pub(super) fn newest_main(&self) -> i64 {
+        match self.rows {
+            KeyHistory::Any { newest, .. } => newest.main,
+            KeyHistory::Deleted { put, distance, .. } => put.main + i64::from(distance),
+        }
+    }
+
     pub(super) fn is_live(&self) -> bool {
         match self.rows {
             KeyHistory::Any { newest: Packed { version: NOT_PACKED, .. }, .. } => {

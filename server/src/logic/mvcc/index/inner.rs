@@ -23,7 +23,15 @@ pub(super) struct Child {
     pub(super) low: Box<[u8]>,
     /// The number of live keys.
     pub(super) live: u64,
+    /// No row of the subtree has a higher main revision.
+    pub(super) newest_main: i64,
     pub(super) node: Node,
+}
+
+impl Child {
+    pub(super) fn new(low: Box<[u8]>, live: u64, node: Node) -> Self {
+        Self { low, live, newest_main: node.newest_main(), node }
+    }
 }
 
 /// The effect of an insertion on a subtree, for its parent.
@@ -73,43 +81,59 @@ impl Inner {
     ) -> Result<Inserted, PushError> {
         let at = self.position_of(key);
         let inserted = self.children[at].node.push(key, row, target)?;
-        Ok(self.update_child(at, inserted))
+        Ok(self.update_child(at, row.revision().main, inserted))
     }
 
     /// Adds an entry as [`super::tree::Tree::append`], in this subtree.
     pub(super) fn append(&mut self, entry: Entry) -> Inserted {
         let at = self.children.len() - 1;
+        let main = entry.newest_main();
         let inserted = self.children[at].node.append(entry);
-        self.update_child(at, inserted)
+        self.update_child(at, main, inserted)
     }
 
     /// Visits entries as [`super::tree::Tree::visit`], in this subtree.
     pub(super) fn visit<'a>(
         &'a self,
         start: Bound<&[u8]>,
+        since_main: i64,
         visit: &mut dyn FnMut(&'a [Entry]) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         let first = self.first_child(start);
-        self.children[first].node.visit(start, visit)?;
-        let rest = &self.children[first + 1..];
-        rest.iter().try_for_each(|child| child.node.visit(Bound::Unbounded, visit))
+        for (at, child) in self.children.iter().enumerate().skip(first) {
+            if child.newest_main >= since_main {
+                let start = if at == first { start } else { Bound::Unbounded };
+                child.node.visit(start, since_main, visit)?;
+            }
+        }
+        ControlFlow::Continue(())
     }
 
     /// Removes entries as [`super::tree::Tree::retain`], in this subtree. It may be empty afterwards.
     pub(super) fn retain(
         &mut self,
         start: Bound<&[u8]>,
+        since_main: i64,
         visit: &mut dyn FnMut(&mut Entry) -> Retain,
     ) -> bool {
         let first = self.first_child(start);
-        let mut stopped = self.children[first].node.retain(start, visit);
-        for child in &mut self.children[first + 1..] {
+        let mut stopped = false;
+        let mut has_shrunk = false;
+        for (at, child) in self.children.iter_mut().enumerate().skip(first) {
+            if child.newest_main < since_main {
+                continue;
+            }
+            let start = if at == first { start } else { Bound::Unbounded };
+            let len_before = child.node.len();
+            stopped = child.node.retain(start, since_main, visit);
+            has_shrunk |= child.node.len() < len_before;
             if stopped {
                 break;
             }
-            stopped = child.node.retain(Bound::Unbounded, visit);
         }
-        self.merge_children(first);
+        if has_shrunk {
+            self.merge_children(first);
+        }
         stopped
     }
 
@@ -148,10 +172,11 @@ impl Inner {
 
     /// Records an insertion into the child at the position `at`. Splits this node if it has too many children
     /// then.
-    fn update_child(&mut self, at: usize, inserted: Inserted) -> Inserted {
+    fn update_child(&mut self, at: usize, main: i64, inserted: Inserted) -> Inserted {
         let live_change = inserted.live_change;
         let child = &mut self.children[at];
         child.live = child.live.checked_add_signed(live_change).expect("a live key was counted");
+        child.newest_main = child.newest_main.max(main);
         let Some(right) = inserted.split else { return Inserted { live_change, split: None } };
         child.live -= right.live;
         self.search.insert(at, &right.low, |at| &self.children[at + 1].low);
@@ -171,7 +196,7 @@ impl Inner {
         self.search.split_off(cut - 1);
         let low = std::mem::take(&mut moved[0].low);
         let live = moved.iter().map(|child| child.live).sum();
-        Child { low, live, node: Node::Inner(Box::new(Self { search, children: moved })) }
+        Child::new(low, live, Node::Inner(Box::new(Self { search, children: moved })))
     }
 
     /// Removes empty children and merges small neighbours, from the child before the position `first` on.
@@ -184,6 +209,7 @@ impl Inner {
                 let right = self.children.remove(at + 1);
                 let left = &mut self.children[at];
                 left.live += right.live;
+                left.newest_main = left.newest_main.max(right.newest_main);
                 left.node.merge(right.node, right.low);
             } else {
                 at += 1;
@@ -210,6 +236,7 @@ impl Inner {
             assert!(!child.node.is_empty());
             let (live, entries, depth) = child.node.check(low, high);
             assert_eq!(child.live, live);
+            assert!(child.newest_main >= child.node.newest_main());
             assert!(at == 0 || sum.2 == depth);
             sum = (sum.0 + live, sum.1 + entries, depth);
         }

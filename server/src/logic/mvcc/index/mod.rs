@@ -35,7 +35,7 @@ mod usage;
 mod tests;
 
 use std::cmp::Ordering;
-use std::ops::{Bound, ControlFlow};
+use std::ops::{Bound, ControlFlow, RangeInclusive};
 
 use bytes::Bytes;
 
@@ -86,12 +86,14 @@ pub(crate) struct ResumePosition {
 pub(crate) struct Index {
     tree: Tree,
     rows_bytes: u64,
+    /// The last compaction that has passed all keys, or 0. A key without a row since then has a single put left.
+    compacted_main: i64,
     pub(super) last_rows: LastRows,
 }
 
 impl Index {
     pub(crate) fn new() -> Self {
-        Self { tree: Tree::new(), rows_bytes: 0, last_rows: LastRows::default() }
+        Self { tree: Tree::new(), rows_bytes: 0, compacted_main: 0, last_rows: LastRows::default() }
     }
 
     /// Adds a version of a key.
@@ -214,6 +216,42 @@ impl Index {
         })
     }
 
+    /// Appends the rows up to the end of `mains` that are not visible there. Leaves out keys without a row since their start.
+    ///
+    /// Examines at most `steps_max` keys and rows from the position `from` on. Returns the next position, or `None` at the end.
+    pub(crate) fn hidden_rows(
+        &self,
+        from: Option<&ResumePosition>,
+        steps_max: usize,
+        mains: RangeInclusive<i64>,
+        hidden: &mut Vec<Revision>,
+    ) -> Option<ResumePosition> {
+        let mut range = KeyRange::all();
+        if let Some(from) = from {
+            range.start = from.key.clone();
+        }
+        let upto = Revision::end_of(*mains.end());
+        // The key of the position often has no more rows.
+        let keys_max = steps_max.saturating_add(1);
+        let mut rows_left = steps_max;
+        let mut row = upto;
+        let key = self.visit_changed(&range, None, keys_max, *mains.start(), &mut |entry| {
+            let resumed = from.filter(|from| from.key == entry.key());
+            let after = resumed.map_or(Revision::default(), |from| from.row);
+            let visible = entry.newest_upto(upto).filter(|newest| !newest.is_tombstone());
+            for older in entry.rows_within(after, upto).filter(|older| Some(*older) != visible) {
+                hidden.push(older.revision());
+                rows_left -= 1;
+                if rows_left == 0 {
+                    row = older.revision();
+                    return false;
+                }
+            }
+            true
+        })?;
+        Some(ResumePosition { key, row })
+    }
+
     /// Executes one step of a compaction at the main revision `upto`, from the key `from` on.
     ///
     /// Among the rows of a key at or before `upto`, only the newest stays. A tombstone stays only if it is
@@ -234,9 +272,12 @@ impl Index {
         let (mut keys_left, mut rows_left) = (steps_max, steps_max);
         let mut next = None;
         let rows_bytes = &mut self.rows_bytes;
-        self.tree.retain(from.map_or(Bound::Unbounded, Bound::Included), &mut |entry| {
+        let start = from.map_or(Bound::Unbounded, Bound::Included);
+        let since_main = self.compacted_main;
+        self.tree.retain(start, since_main, &mut |entry| {
             let compacted = match keys_left == 0 || rows_left == 0 {
                 true => Compacted::Partly,
+                false if entry.newest_main() < since_main => Compacted::Completely,
                 false => entry.compact(upto, rows_left, &mut |row| {
                     *rows_bytes -= row.cost_bytes();
                     rows_left -= 1;
@@ -254,12 +295,13 @@ impl Index {
             }
         });
         if next.is_none() {
+            self.compacted_main = upto;
             self.last_rows.forget_before(upto);
         }
         next
     }
 
-    /// Appends one chunk of an index file to `out`: the rows at or before `upto`, tombstones too, from the
+    /// Appends one chunk of an index file to `out`: the rows with these `mains`, tombstones too, from the
     /// position `from` on. Returns the position of the next chunk, or `None` at the end. A chunk may be
     /// empty.
     ///
@@ -268,11 +310,13 @@ impl Index {
         &self,
         from: Option<&ResumePosition>,
         bounds: ChunkBounds,
-        upto: Revision,
+        mains: RangeInclusive<i64>,
         out: &mut Vec<u8>,
     ) -> Option<ResumePosition> {
+        let before_first = Revision::end_of(mains.start() - 1);
+        let upto = Revision::end_of(*mains.end());
         let mut range = KeyRange::all();
-        let (mut keys_max, mut after) = (bounds.keys_max, Revision::default());
+        let (mut keys_max, mut after) = (bounds.keys_max, before_first);
         if let Some(from) = from {
             // The key of the position often has no more rows, so it does not count as examined.
             (range.start, keys_max, after) =
@@ -281,20 +325,21 @@ impl Index {
         let bytes_max = out.len().saturating_add(bounds.bytes_max);
         let mut rows_left = bounds.rows_max;
         let mut previous: &[u8] = &[];
-        // The last key visited may have no rows up to `upto`. Then any revision is right for its position.
+        // The last key visited may have no such rows. Then any revision of `mains` is right for its position.
         let mut last_row = upto;
-        let last_key = self.visit_entries(&range, None, keys_max, &mut |entry| {
-            let is_resumed = from.is_some_and(|from| from.key == entry.key());
-            let after = if is_resumed { after } else { Revision::default() };
-            let rows = entry.rows_within(after, upto).take(rows_left);
-            if let Some(last) = rows.clone().last() {
-                codec::encode_key(previous, entry.key(), rows.clone(), out);
-                previous = entry.key();
-                rows_left -= rows.count();
-                last_row = last.revision();
-            }
-            rows_left > 0 && out.len() < bytes_max
-        })?;
+        let last_key =
+            self.visit_changed(&range, None, keys_max, *mains.start(), &mut |entry| {
+                let is_resumed = from.is_some_and(|from| from.key == entry.key());
+                let after = if is_resumed { after } else { before_first };
+                let rows = entry.rows_within(after, upto).take(rows_left);
+                if let Some(last) = rows.clone().last() {
+                    codec::encode_key(previous, entry.key(), rows.clone(), out);
+                    previous = entry.key();
+                    rows_left -= rows.count();
+                    last_row = last.revision();
+                }
+                rows_left > 0 && out.len() < bytes_max
+            })?;
         Some(ResumePosition { key: last_key, row: last_row })
     }
 
@@ -369,6 +414,20 @@ impl Index {
         Ok(())
     }
 
+    /// Adds a chunk whose rows are newer than all rows of their keys.
+    ///
+    /// # Errors
+    /// As [`Index::decode_chunk`].
+    pub(crate) fn merge_chunk(&mut self, chunk: &[u8]) -> Result<(), IndexChunkError> {
+        let mut decoder = codec::Decoder::new(chunk);
+        while let Some(entry) = decoder.next()? {
+            for row in entry.rows_within(Revision::default(), Revision::end_of(i64::MAX)) {
+                self.restore(entry.key(), Some(row))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Asserts the invariants of the tree. Returns the number of keys.
     #[cfg(test)]
     pub(crate) fn check(&self) -> usize {
@@ -396,6 +455,18 @@ impl Index {
         keys_max: usize,
         visit: &mut dyn FnMut(&'a Entry) -> bool,
     ) -> Option<Bytes> {
+        self.visit_changed(range, after, keys_max, 0, visit)
+    }
+
+    /// As [`Index::visit_entries`], for the entries with a row since `since_main`. Their neighbours count as visited too.
+    fn visit_changed<'a>(
+        &'a self,
+        range: &KeyRange,
+        after: Option<&[u8]>,
+        keys_max: usize,
+        since_main: i64,
+        visit: &mut dyn FnMut(&'a Entry) -> bool,
+    ) -> Option<Bytes> {
         assert!(keys_max > 0, "a step without keys makes no progress");
         let first = range.start.as_ref();
         let start = match after {
@@ -405,13 +476,13 @@ impl Index {
         let mut keys_left = keys_max;
         let mut last: &[u8] = &[];
         let mut stopped = false;
-        self.tree.visit(start, &mut |entries| {
+        self.tree.visit(start, since_main, &mut |entries| {
             let in_range = count_in_range(entries, range);
             for entry in &entries[..in_range] {
                 if keys_left > 0 {
                     keys_left -= 1;
                     last = entry.key();
-                    stopped = !visit(entry);
+                    stopped = entry.newest_main() >= since_main && !visit(entry);
                 } else {
                     stopped = true;
                 }

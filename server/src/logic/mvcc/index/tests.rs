@@ -28,7 +28,7 @@ fn copy(index: &Index, bounds: ChunkBounds, upto: Revision) -> (Index, Vec<Vec<u
     let (mut copy, mut position, mut chunks) = (Index::new(), None, Vec::new());
     loop {
         let mut chunk = Vec::new();
-        position = index.encode_chunk(position.as_ref(), bounds, upto, &mut chunk);
+        position = index.encode_chunk(position.as_ref(), bounds, 1..=upto.main, &mut chunk);
         copy.decode_chunk(&chunk).unwrap();
         chunks.push(chunk);
         if position.is_none() {
@@ -182,6 +182,19 @@ fn key_with_many_rows_takes_many_steps() {
 }
 
 #[test]
+fn compaction_skips_unchanged_keys() {
+    let mut index = index_of((0..5000).map(|key| format!("{key:04}")));
+    let mut removed = Vec::new();
+    index.compact(None, usize::MAX, 6000, &mut removed);
+    index.put(b"0700", version(6001, 702, 2));
+    assert!(index.tombstone(b"4000", Revision::new(6002, 0), 3));
+    for (upto, expected) in [(6002, "[702.0, 4002.0]"), (6003, "[6002.0t]")] {
+        assert_eq!(index.compact(None, 20, upto, &mut removed), None, "one step is enough");
+        assert_eq!(format!("{:?}", Vec::from_iter(removed.drain(..).map(|row| row.0))), expected);
+    }
+}
+
+#[test]
 fn long_keys_end_a_chunk_early() {
     let long_key = |at: u8| [&[b'x'; 5000][..], &[at]].concat();
     let index = index_of((0..40).map(long_key));
@@ -266,7 +279,7 @@ proptest! {
         index.put(b"ab", version(50, 3, 2));
         index.tombstone(b"ab", Revision::new(51, 3), 4);
         let mut chunk = Vec::new();
-        index.encode_chunk(None, ALL, NOW, &mut chunk);
+        index.encode_chunk(None, ALL, 1..=NOW.main, &mut chunk);
         for (at, byte) in changes {
             let at = at.index(chunk.len());
             chunk[at] = byte;

@@ -9,6 +9,8 @@
 //! To count the live keys below `n`, the tree adds the 3 of the first child, and looks only into the second
 //! leaf.
 //!
+//! A child also has the newest revision of its subtree. So a search for changed keys skips the unchanged subtrees.
+//!
 //! All leaves have the same depth. When entries are removed, small neighbours are merged, and empty nodes are
 //! removed at once.
 
@@ -112,25 +114,28 @@ impl Tree {
     }
 
     /// Calls `visit` with the entries within the bound `start`, one leaf at a time, until it returns `Break`.
+    /// May skip entries whose rows are all older than `since_main`.
     pub(super) fn visit<'a>(
         &'a self,
         start: Bound<&[u8]>,
+        since_main: i64,
         visit: &mut dyn FnMut(&'a [Entry]) -> ControlFlow<()>,
     ) {
         // The caller knows from its own `visit` whether it returned `Break`.
-        let _ = self.root.visit(start, visit);
+        let _ = self.root.visit(start, since_main, visit);
     }
 
     /// Calls `visit` for the entries within the bound `start`, and removes them as it decides. Returns
-    /// whether `visit` ended the visit.
+    /// whether `visit` ended the visit. Skips entries as [`Tree::visit`].
     ///
     /// `visit` may remove only deleted keys, and must not change whether a key is live.
     pub(super) fn retain(
         &mut self,
         start: Bound<&[u8]>,
+        since_main: i64,
         visit: &mut dyn FnMut(&mut Entry) -> Retain,
     ) -> bool {
-        let stopped = self.root.retain(start, visit);
+        let stopped = self.root.retain(start, since_main, visit);
         while let Node::Inner(inner) = &mut self.root
             && let Some(only) = inner.take_only_child()
         {
@@ -148,7 +153,7 @@ impl Tree {
         self.live = live.expect("a live key was counted");
         let Some(right) = inserted.split else { return };
         let left = std::mem::replace(&mut self.root, Node::empty());
-        let left = Child { low: Box::default(), live: self.live - right.live, node: left };
+        let left = Child::new(Box::default(), self.live - right.live, left);
         self.root = Node::Inner(Box::new(Inner::new(left, right)));
     }
 }
@@ -180,30 +185,46 @@ impl Node {
     pub(super) fn visit<'a>(
         &'a self,
         start: Bound<&[u8]>,
+        since_main: i64,
         visit: &mut dyn FnMut(&'a [Entry]) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         match self {
             Node::Leaf(leaf) => visit(&leaf.entries()[leaf.first_from(start)..]),
-            Node::Inner(inner) => inner.visit(start, visit),
+            Node::Inner(inner) => inner.visit(start, since_main, visit),
         }
     }
 
     pub(super) fn retain(
         &mut self,
         start: Bound<&[u8]>,
+        since_main: i64,
         visit: &mut dyn FnMut(&mut Entry) -> Retain,
     ) -> bool {
         match self {
             Node::Leaf(leaf) => leaf.retain(start, visit),
-            Node::Inner(inner) => inner.retain(start, visit),
+            Node::Inner(inner) => inner.retain(start, since_main, visit),
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the number of entries or children.
+    pub(super) fn len(&self) -> usize {
         match self {
-            Node::Leaf(leaf) => leaf.entries().is_empty(),
-            Node::Inner(inner) => inner.children().is_empty(),
+            Node::Leaf(leaf) => leaf.entries().len(),
+            Node::Inner(inner) => inner.children().len(),
         }
+    }
+
+    /// Returns a main revision that no row of this subtree exceeds.
+    pub(super) fn newest_main(&self) -> i64 {
+        let newest = match self {
+            Node::Leaf(leaf) => leaf.entries().iter().map(Entry::newest_main).max(),
+            Node::Inner(inner) => inner.children().iter().map(|child| child.newest_main).max(),
+        };
+        newest.unwrap_or(0)
     }
 
     /// Returns whether both nodes together fill at most half a node.
@@ -251,7 +272,7 @@ fn insert_into_leaf(leaf: &mut Leaf, at: usize, entry: Entry) -> Inserted {
     let live_change = i64::from(entry.is_live());
     let split = leaf.insert(at, entry).map(|right| {
         let low = separator(leaf, &right);
-        Child { low, live: right.live(), node: Node::Leaf(Box::new(right)) }
+        Child::new(low, right.live(), Node::Leaf(Box::new(right)))
     });
     Inserted { live_change, split }
 }

@@ -13,12 +13,18 @@
 //! A hash is the same before and after a compaction at its revision. The flusher hashes the keys before it lets the
 //! compaction begin, and the view keeps the last ten of these hashes until the member stops.
 //!
-//! The hash of a compaction takes over the checksums of unchanged [spans](super::spans) from the previous one. A row never
-//! changes, and a row that is not visible never becomes visible again. So the rows that count now, up to the previous
-//! revision, have all counted then. A span with as many of them as before has the same rows.
+//! Only the first compaction after a start reads all rows; the scrub verifies the state store. Later hashes join the
+//! checksums in three parts, of which the second is usually empty:
 //!
-//! The flusher also computes spans of the rows that it writes. These spans follow each other without a gap, and all rows
-//! above the compact revision count. So the hash takes over those between the compact revision and its own revision.
+//! ```text
+//! rows that were visible at the previous hash | rows that must be read | rows that the flusher has written
+//! ```
+//!
+//! A row never changes, and a hidden row never becomes visible again. So the first part has each row up to the previous
+//! hash that counts now. The third part has no gap, and all rows above the compact revision count.
+//!
+//! A row of the first part is hidden only by a newer row of its key, so only the changed keys need a visit. The index
+//! still has these hidden rows if the previous hash was that of the compact revision: a compaction leaves its visible rows.
 //!
 //! etcd's hash does change if that revision has deleted the last key. Its compaction keeps the new tombstones, so it
 //! skips the second rule above. This module must not follow it: the corruption check compares members before and after
@@ -34,9 +40,10 @@ use parking_lot::Mutex;
 use super::gaps::FIRST_MAIN;
 use super::history::RowBatch;
 use super::revision_set::RevisionSet;
-use super::spans::{Span, Spans};
-use super::{Pin, ReadError, STEP_BYTES_MAX, View};
-use crate::logic::mvcc::{Revision, Row, RowKey, Rows, RowsError};
+use super::spans::{Span, Spans, append_row};
+use super::{Pin, ReadError, View};
+use crate::logic::mvcc::index::ResumePosition;
+use crate::logic::mvcc::{Revision, Row, Rows, RowsError};
 
 /// The compactions whose hashes are kept, as in etcd.
 pub(in crate::logic::mvcc) const HASHES_MAX: usize = 10;
@@ -44,18 +51,17 @@ pub(in crate::logic::mvcc) const HASHES_MAX: usize = 10;
 /// The hashes of the last compactions.
 pub(super) type KeptHashes = Mutex<VecDeque<HashResult>>;
 
-/// The hash of every sixteenth compaction reads all rows, and so finds damage in rows that no client reads.
-const REUSES_MAX: u32 = 15;
+/// The list of hidden rows may have one row for this many keys. Beyond that, listing the visible rows bounds the memory.
+const KEYS_PER_HIDDEN_ROW: usize = 4;
+const HIDDEN_ROWS_ALLOWED_MIN: usize = if cfg!(test) { 10 } else { 10_000 };
 
 pub(super) type KeptSpans = Mutex<Option<Earlier>>;
 
-/// The spans of the previous compaction's hash.
+/// The rows that were visible at the previous compaction with a hash.
 #[derive(Default)]
 pub(super) struct Earlier {
     revision: i64,
-    spans: VecDeque<Span>,
-    /// The hashes in a row that took over spans.
-    reuses: u32,
+    spans: Spans,
 }
 
 /// The spans of the rows that were flushed after those of the previous compaction's hash.
@@ -84,14 +90,42 @@ pub struct HashRead {
     view: Arc<View>,
     pin: Pin,
     result: HashResult,
-    /// The rows at or below the compact revision that count.
-    visible: RevisionSet,
+    visibility: Visibility,
     phase: Phase,
-    spans: Spans,
-    /// Set if this is the hash of a compaction. Has the spans that are still to be examined.
-    earlier: Option<Earlier>,
+    /// Whether a search of the changed keys can replace that of all keys.
+    follows_changes: bool,
+    /// Has the spans that are still to be examined.
+    earlier: Earlier,
     /// Spans that replace all rows from the first to the last of them.
-    flushed: Vec<Span>,
+    flushed: Spans,
+    /// The visible rows so far, if this is the hash of a compaction.
+    kept: Option<Spans>,
+}
+
+/// Tells the visible rows from the hidden rows, by a list of either kind.
+#[derive(Default)]
+struct Visibility {
+    listed: RevisionSet,
+    lists_hidden: bool,
+}
+
+impl Visibility {
+    fn is_visible(&mut self, revision: Revision) -> bool {
+        self.listed.contains(revision) != self.lists_hidden
+    }
+
+    /// Removes the hidden rows. Returns the number of rows that were examined for that.
+    fn retain_visible(&mut self, span: &mut Span) -> usize {
+        let listed = Vec::from_iter(self.listed.range(span.first..=span.last));
+        let rows = span.rows;
+        // A span has each visible row between its ends.
+        let is_whole = listed.len() == if self.lists_hidden { 0 } else { rows };
+        if is_whole {
+            return listed.len().max(1);
+        }
+        *span = span.filter(|at| listed.binary_search(&at).is_ok() != self.lists_hidden);
+        rows
+    }
 }
 
 enum Phase {
@@ -99,10 +133,14 @@ enum Phase {
     Done,
     /// Collects the rows that are visible at `at`.
     CollectVisible { at: i64, after: Option<Bytes>, found_key: bool },
+    /// Collects the hidden rows of the changed keys.
+    CollectHidden { from: Option<ResumePosition>, rows_left: usize },
     /// Hashes the rows that the spans of the previous compaction cover.
     HashSpans,
     /// Hashes the rows from `next` on.
     HashRows { next: Revision },
+    /// Hashes the spans of the flusher.
+    HashFlushed,
 }
 
 impl View {
@@ -140,11 +178,12 @@ impl View {
             view: self.clone(),
             pin,
             result,
-            visible: RevisionSet::default(),
+            visibility: Visibility::default(),
             phase,
-            spans: Spans::default(),
-            earlier: None,
-            flushed: Vec::new(),
+            follows_changes: false,
+            earlier: Earlier::default(),
+            flushed: Spans::default(),
+            kept: None,
         })
     }
 }
@@ -162,15 +201,13 @@ impl View {
         let HashResult { compact_revision, hash_revision, .. } = read.result;
         let earlier = self.last_spans.lock().take();
         let mut flushed = self.flushed_spans.lock().spans.take_upto(hash_revision);
-        if earlier.as_ref().is_some_and(|earlier| earlier.reuses == REUSES_MAX) {
-            // This hash verifies the state store, so it uses neither kind of spans.
-            return Some(HashRead { earlier: Some(Earlier::default()), ..read });
-        }
+        flushed.take_upto(compact_revision);
 
-        flushed.retain(|span| span.first.main > compact_revision);
         let earlier = earlier.filter(|earlier| earlier.revision <= compact_revision);
-        let earlier = earlier.map(|earlier| Earlier { reuses: earlier.reuses + 1, ..earlier });
-        Some(HashRead { earlier: Some(earlier.unwrap_or_default()), flushed, ..read })
+        let follows_changes =
+            earlier.as_ref().is_some_and(|earlier| earlier.revision == compact_revision);
+        let earlier = earlier.unwrap_or_default();
+        Some(HashRead { follows_changes, earlier, flushed, kept: Some(Spans::default()), ..read })
     }
 
     /// Adds the rows of a flush to the hash of a later compaction. They must be all rows with a main revision in `revisions`.
@@ -203,11 +240,14 @@ impl HashRead {
     pub fn step(&mut self, rows: &dyn Rows) -> Result<Option<HashResult>, ReadError> {
         self.pin.renew();
         match self.phase {
-            Phase::Done => Ok(Some(self.result)),
-            Phase::CollectVisible { .. } => self.collect_visible().map(|()| None),
-            Phase::HashSpans => self.hash_spans(rows).map(|()| None),
-            Phase::HashRows { next } => self.hash_rows(next, rows),
+            Phase::Done => {}
+            Phase::CollectVisible { .. } => self.collect_visible()?,
+            Phase::CollectHidden { .. } => self.collect_hidden()?,
+            Phase::HashSpans => self.hash_spans(),
+            Phase::HashRows { next } => self.hash_rows(next, rows)?,
+            Phase::HashFlushed => self.hash_flushed(),
         }
+        Ok(matches!(self.phase, Phase::Done).then_some(self.result))
     }
 
     fn collect_visible(&mut self) -> Result<(), ReadError> {
@@ -221,55 +261,70 @@ impl HashRead {
             &mut visible,
         );
         *found_key |= !visible.is_empty();
-        for revision in visible.into_iter().filter(|revision| revision.main <= compacted) {
-            self.visible.insert(revision);
-        }
-        if after.is_none() {
-            self.phase = if *found_key || *at <= compacted {
-                Phase::HashSpans
-            } else {
-                Phase::CollectVisible { at: compacted, after: None, found_key: false }
-            };
-        }
-        Ok(())
-    }
-
-    fn hash_spans(&mut self, rows: &dyn Rows) -> Result<(), ReadError> {
-        let Some(earlier) = self.earlier.as_mut().filter(|earlier| earlier.reuses > 0) else {
-            self.phase = Phase::HashRows { next: Revision::default() };
+        if *found_key && self.follows_changes {
+            self.visibility.lists_hidden = true;
+            let keys = self.view.key_count() as usize;
+            let rows_left = (keys / KEYS_PER_HIDDEN_ROW).max(HIDDEN_ROWS_ALLOWED_MIN);
+            self.phase = Phase::CollectHidden { from: None, rows_left };
             return Ok(());
-        };
-        let mut examined = 0;
-        let mut read_bytes = 0;
-        while examined < self.view.step_keys() && read_bytes < STEP_BYTES_MAX {
-            let Some(&span) = earlier.spans.front() else {
-                self.phase = Phase::HashRows { next: Revision::new(earlier.revision + 1, 0) };
-                break;
-            };
-            let counted = Vec::from_iter(self.visible.range(span.first..=span.last));
-            examined += counted.len().max(1);
-            if counted.len() == span.rows as usize {
-                self.spans.add_span(span);
-            } else {
-                let mut stored = Vec::new();
-                self.view.stored(&counted, &self.pin, rows, &mut stored)?;
-                for (revision, stored) in counted.into_iter().zip(stored) {
-                    read_bytes += stored.len();
-                    // A tombstone is never visible.
-                    self.spans.add_row(&Row { key: RowKey::new(revision, false), stored });
-                }
-            }
-            earlier.spans.pop_front();
+        }
+        visible.retain(|revision| revision.main <= compacted || self.kept.is_some());
+        visible.into_iter().for_each(|revision| self.visibility.listed.insert(revision));
+        if after.is_some() {
+            return Ok(());
+        }
+        if *found_key || *at <= compacted {
+            self.phase = Phase::HashSpans;
+        } else {
+            // No key is visible. So hidden rows count now, but the next hash gets none of them.
+            self.pass_on_spans();
+            self.follows_changes = false;
+            self.phase = Phase::CollectVisible { at: compacted, after: None, found_key: false };
         }
         Ok(())
     }
 
-    fn hash_rows(
-        &mut self,
-        start: Revision,
-        rows: &dyn Rows,
-    ) -> Result<Option<HashResult>, ReadError> {
-        let flushed_from = self.flushed.first().map(|span| span.first);
+    fn collect_hidden(&mut self) -> Result<(), ReadError> {
+        let Phase::CollectHidden { from, rows_left } = &mut self.phase else { return Ok(()) };
+        let mut hidden = Vec::new();
+        *from = self.view.read_pinned(&self.pin)?.index().hidden_rows(
+            from.as_ref(),
+            self.view.step_keys(),
+            self.earlier.revision + 1..=self.result.hash_revision,
+            &mut hidden,
+        );
+        if hidden.len() > *rows_left {
+            self.follows_changes = false;
+            self.visibility = Visibility::default();
+            let at = self.result.hash_revision;
+            self.phase = Phase::CollectVisible { at, after: None, found_key: false };
+            return Ok(());
+        }
+        *rows_left -= hidden.len();
+        hidden.into_iter().for_each(|revision| self.visibility.listed.insert(revision));
+        if from.is_none() {
+            self.phase = Phase::HashSpans;
+        }
+        Ok(())
+    }
+
+    fn hash_spans(&mut self) {
+        let mut examined = 0;
+        while examined < self.view.step_keys() {
+            let Some(mut span) = self.earlier.spans.take_first() else {
+                self.phase = Phase::HashRows { next: Revision::new(self.earlier.revision + 1, 0) };
+                return;
+            };
+            examined += self.visibility.retain_visible(&mut span);
+            self.result.hash = span.continuing(self.result.hash);
+            if let Some(kept) = &mut self.kept {
+                kept.add_span(span);
+            }
+        }
+    }
+
+    fn hash_rows(&mut self, start: Revision, rows: &dyn Rows) -> Result<(), ReadError> {
+        let flushed_from = self.flushed.first();
         let is_before_flushed = |at: Revision| flushed_from.is_none_or(|from| at < from);
         let mut next = None;
         if is_before_flushed(start.max(Revision::new(FIRST_MAIN, 0))) {
@@ -280,53 +335,71 @@ impl HashRead {
             before_flushed.for_each(|row| self.add(row));
             next = batch.next;
         }
-
-        let has_reached_flushed = next.is_none_or(|next| !is_before_flushed(next));
-        if has_reached_flushed {
-            for span in std::mem::take(&mut self.flushed) {
-                next = Some(span.last.next());
-                self.spans.add_span(span);
-            }
+        match next.filter(|next| is_before_flushed(*next)) {
+            None if flushed_from.is_some() => self.phase = Phase::HashFlushed,
+            next => self.continue_at(next),
         }
-        match next {
-            Some(next) if next.main <= self.result.hash_revision => {
-                self.phase = Phase::HashRows { next };
-                Ok(None)
+        Ok(())
+    }
+
+    fn hash_flushed(&mut self) {
+        let mut examined = 0;
+        while examined < self.view.step_keys()
+            && let Some(mut span) = self.flushed.take_first()
+        {
+            let last_main = span.last.main;
+            self.result.hash = span.continuing(self.result.hash);
+            examined += self.visibility.retain_visible(&mut span);
+            if let Some(kept) = &mut self.kept {
+                kept.add_span(span);
             }
-            _ => Ok(Some(self.finish())),
+            if self.flushed.first().is_none() {
+                // A flush has whole revisions.
+                self.continue_at(Some(Revision::new(last_main + 1, 0)));
+            }
         }
     }
 
-    /// Reports a hidden row. A wrong hash would raise the alarm CORRUPT, which stops all writes.
+    fn continue_at(&mut self, next: Option<Revision>) {
+        match next.filter(|next| next.main <= self.result.hash_revision) {
+            Some(next) => self.phase = Phase::HashRows { next },
+            None => {
+                self.pass_on_spans();
+                self.phase = Phase::Done;
+            }
+        }
+    }
+
+    /// Reports a missing row. A wrong hash would raise the alarm CORRUPT, which stops all writes.
+    ///
+    /// A hash that lists hidden rows reads only above the compact revision, where each scan notices a gap.
     fn check_visible(&mut self, from: Revision, batch: &RowBatch) -> Result<(), RowsError> {
-        let Some(end) = batch.next else { return Ok(()) };
+        let Some(end) = batch.next.filter(|_| !self.visibility.lists_hidden) else { return Ok(()) };
         let mut found = batch.rows.iter().map(|row| row.key.revision());
-        let mut needed = self.visible.range(from..=end).filter(|at| *at < end);
+        let mut needed = self.visibility.listed.range(from..=end).filter(|at| *at < end);
         let missing = needed.find(|needed| !found.any(|at| at == *needed));
         missing.map_or(Ok(()), |missing| Err(RowsError::Missing(missing)))
     }
 
-    fn finish(&mut self) -> HashResult {
-        let spans = std::mem::take(&mut self.spans);
-        self.result.hash = spans.continuing(self.result.hash);
-        self.phase = Phase::Done;
-        if let Some(Earlier { reuses, .. }) = self.earlier.take() {
-            let revision = self.result.hash_revision;
-            let earlier = Earlier { revision, spans: spans.into_vec().into(), reuses };
+    /// Leaves the visible rows to the hash of the next compaction.
+    fn pass_on_spans(&mut self) {
+        if let Some(spans) = self.kept.take() {
+            let earlier = Earlier { revision: self.result.hash_revision, spans };
             *self.view.last_spans.lock() = Some(earlier);
         }
-        self.result
     }
 
     fn add(&mut self, row: &Row) {
         let revision = row.key.revision();
-        let counts = if revision.main <= self.result.compact_revision {
-            self.visible.contains(revision)
-        } else {
-            revision.main <= self.result.hash_revision
-        };
-        if counts {
-            self.spans.add_row(row);
+        if revision.main > self.result.hash_revision {
+            return;
+        }
+        let is_visible = self.visibility.is_visible(revision);
+        if is_visible || revision.main > self.result.compact_revision {
+            self.result.hash = append_row(self.result.hash, row);
+        }
+        if is_visible && let Some(kept) = &mut self.kept {
+            kept.add_row(row);
         }
     }
 }

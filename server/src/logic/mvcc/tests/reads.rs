@@ -373,20 +373,27 @@ fn hash_of_a_compaction_equals_a_full_hash() {
 }
 
 #[test]
-fn unchanged_rows_are_read_by_every_sixteenth_compaction() {
-    let (view, store) = flushed_view(&"v".repeat(100));
-    let mut reads_old_rows = Vec::new();
-    for _ in 0..18 {
-        view.write().put(&put("hot".to_owned(), "v"), &store).unwrap().unwrap();
+fn later_compactions_hash_only_the_changes() {
+    let (view, store) = flushed_view("v");
+    for key in 0..2000 {
+        view.write().put(&put(format!("z{key}"), &"v".repeat(key * 3)), &store).unwrap().unwrap();
+    }
+    for round in 0..20 {
+        let stored_revision = view.current_revision();
+        view.write().put(&put(format!("z{}", round * 97), "v"), &store).unwrap().unwrap();
+        flush_and_hash(&view, &store, stored_revision);
+        evict_all(&view);
         let revision = view.current_revision();
+        let full = finish_hash(view.hash_kv(revision).unwrap(), &store);
         view.write().compact(revision).unwrap();
         *store.largest_read_bytes.lock() = 0;
-        finish_hash(view.hash_compaction(revision).unwrap(), &store);
-        reads_old_rows.push(*store.largest_read_bytes.lock() > 100);
+        let mut read = view.hash_compaction(revision).unwrap();
+        let steps = (1..).find(|_| read.step(&store).unwrap().is_some()).unwrap();
+        assert_eq!(finish_hash(read, &store), full);
+        assert_eq!(*store.largest_read_bytes.lock() > 0, round == 0);
+        assert_eq!(steps > 2000 / STEP_KEYS_MAX / 2, round == 0, "{steps} steps");
         compact(&view, &store, revision);
-        evict_all(&view);
     }
-    assert_eq!(reads_old_rows, Vec::from_iter((0..18).map(|round| round % 16 == 0)));
 }
 
 #[test]
