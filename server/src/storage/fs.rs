@@ -82,6 +82,11 @@ pub trait File: Send + Sync {
         false
     }
 
+    /// Lets the disk begin to read `range` into the page cache. Returns true only if a read would still have to wait.
+    fn prefetch(&self, _range: Range<u64>) -> bool {
+        false
+    }
+
     /// Writes all of `data` at `offset`. The file grows if necessary.
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()>;
 

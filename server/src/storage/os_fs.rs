@@ -14,7 +14,7 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Advice, FlockOperation, fadvise};
-use rustix::io::{ReadWriteFlags, preadv2, pwritev, retry_on_intr};
+use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev, retry_on_intr};
 
 use super::data_dir::parent;
 use super::free_space::FreeSpace;
@@ -201,6 +201,17 @@ impl File for OsFile {
             == Ok(len)
     }
 
+    fn prefetch(&self, range: Range<u64>) -> bool {
+        let Some(len) = NonZeroU64::new(range.end.saturating_sub(range.start)) else {
+            return false;
+        };
+        let mut byte = [0];
+        let probe = &mut [io::IoSliceMut::new(&mut byte)];
+        // Some file systems refuse the flag, and so cannot tell.
+        fadvise(&self.0, range.start, Some(len), Advice::WillNeed).is_ok()
+            && preadv2(&self.0, probe, range.end - 1, ReadWriteFlags::NOWAIT) == Err(Errno::AGAIN)
+    }
+
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.0.write_all_at(data, offset)
     }
@@ -262,6 +273,15 @@ mod tests {
         }
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o750)).unwrap();
         assert!(is_open_to_others(&folder).unwrap());
+    }
+
+    #[test]
+    fn parts_may_exceed_one_system_call() {
+        let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        let content = Vec::from_iter((0..20_000_u32).map(|at| (at % 251) as u8));
+        let mut parts = Vec::from_iter(content.chunks(7).map(IoSlice::new));
+        OsFs.open(&path, OpenMode::Existing).unwrap().write_parts_at(0, &mut parts).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), content);
     }
 
     #[test]

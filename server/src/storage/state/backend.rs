@@ -107,7 +107,7 @@ impl StorageBackend for Backend {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let bytes = offset..offset.saturating_add(out.len() as u64);
-        leaf::read_used(offset, out, |at, part| cached::read_page(self.file.as_ref(), at, part))
+        leaf::read_used(offset, out, |at, part| cached::read_page(&*self.file, &bytes, at, part))
             .map_err(|error| panics::end_lookup(error::of_read(error, bytes)))?;
         if offset >= PAGE_BYTES && !matches!(out.first(), Some(&(PAGE_LEAF | PAGE_BRANCH))) {
             let reason = format!("the page at byte {offset} is neither leaf nor branch");

@@ -17,7 +17,7 @@ use parking_lot::{Mutex, RwLock};
 use redb::{Database, ReadableTable};
 
 use super::backend::OpenDatabase;
-use super::cached::without_waiting;
+use super::cached::{prefetch, unless_cold, without_waiting};
 use super::checksum::verify_checksum;
 use super::error::Fault;
 use super::leaf::reading_rows;
@@ -213,7 +213,17 @@ impl Rows for StoreReader {
     fn get_many(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<(), RowsError> {
         let database = self.shared.database().map_err(|fault| self.shared.error(&fault))?;
         let table = panics::lookup(|| open_rows(&database));
-        self.get(&table.map_err(|fault| self.shared.error(&fault))?, revisions, out)
+        let table = table.map_err(|fault| self.shared.error(&fault))?;
+        if revisions.len() > 1 {
+            let start = out.len();
+            if let Some(result) = unless_cold(|| self.get(&table, revisions, out)) {
+                return result;
+            }
+            out.truncate(start);
+            let fetched = panics::lookup(|| reading_rows(|| prefetch_rows(&table, revisions)));
+            fetched.map_err(|fault| self.shared.error(&fault))?;
+        }
+        self.get(&table, revisions, out)
     }
 
     fn get_cached(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<bool, RowsError> {
@@ -316,6 +326,13 @@ fn get_many(
         out[start + position] = stored;
     }
     Ok(None)
+}
+
+/// Brings the pages of these rows into memory.
+fn prefetch_rows(table: &RowTable, revisions: &[Revision]) -> Result<(), Fault> {
+    prefetch(revisions, |revision| {
+        Ok(ReadableTable::get(table, RowKey::new(*revision, false).as_bytes()).map(drop)?)
+    })
 }
 
 /// Reads neighbouring rows with one walk over the leaves of the tree, and other rows with one search each.

@@ -47,6 +47,8 @@ struct Inner {
     files_left: Option<u64>,
     /// The number of reads that the page cache can still answer.
     cached_reads_left: u64,
+    /// Set if the disk reads in parallel.
+    cold: Option<ColdDisk>,
     before_sync: Option<Arc<dyn Fn() + Send + Sync>>,
 }
 
@@ -105,7 +107,20 @@ struct Content {
     pending: Vec<(usize, Option<Vec<u8>>)>,
 }
 
+/// A disk on which one wait completes all requested reads.
+#[derive(Default)]
+struct ColdDisk {
+    requested: Vec<u64>,
+    cached: Vec<u64>,
+    waits: u64,
+}
+
 impl TestFs {
+    /// Empties the page cache. Returns how often a read has waited since the last call.
+    pub(crate) fn drop_cache(&self) -> u64 {
+        self.0.lock().cold.replace(ColdDisk::default()).map_or(0, |cold| cold.waits)
+    }
+
     /// Lets the page cache answer the next `count` reads that must not wait.
     pub(crate) fn cache_reads(&self, count: u64) {
         self.0.lock().cached_reads_left = count;
@@ -534,11 +549,22 @@ impl File for TestFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let mut inner = self.fs.0.lock();
         inner.call(false)?;
+        if let Some(cold) = inner.cold.as_mut().filter(|cold| !cold.cached.contains(&offset)) {
+            cold.waits += 1;
+            cold.cached.extend(cold.requested.drain(..).chain([offset]));
+        }
         let from = usize::try_from(offset).map_err(io::Error::other)?;
         let end = from.checked_add(buffer.len());
         let bytes = end.and_then(|end| inner.disk.files[self.id].now.get(from..end));
         buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
+    }
+
+    fn prefetch(&self, range: std::ops::Range<u64>) -> bool {
+        self.fs.0.lock().cold.as_mut().is_some_and(|cold| {
+            cold.requested.push(range.start);
+            !cold.cached.contains(&range.start)
+        })
     }
 
     fn read_cached_at(&self, offset: u64, buffer: &mut [u8]) -> bool {

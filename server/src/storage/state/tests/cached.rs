@@ -44,6 +44,20 @@ fn store_survives_reads_that_give_up() {
 }
 
 #[test]
+fn cold_rows_wait_once_for_each_level() {
+    let fs = TestFs::recording("member");
+    let (store, revisions, stored) = cold_store(&fs);
+    let waits = [1, revisions.len()].map(|rows| {
+        fs.drop_cache();
+        let mut out = vec![Bytes::new()];
+        store.reader().get_many(&revisions[..rows], &mut out).unwrap();
+        assert_eq!(out[1..], stored[..rows]);
+        fs.drop_cache()
+    });
+    assert!(waits[1] > 0 && waits[1] <= waits[0], "{waits:?}");
+}
+
+#[test]
 fn cached_reads_go_on_during_every_sync() {
     let fs = TestFs::recording("member");
     let (mut store, revisions, stored) = cold_store(&fs);
