@@ -14,6 +14,9 @@ use super::error::DecodeError;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Message(eraftpb::Message);
 
+/// The protobuf form of a [`Message`], for a transport that nests it in a request.
+pub(crate) type WireMessage = eraftpb::Message;
+
 /// The kind of a message. The transport treats some kinds in a special way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MessageKind {
@@ -110,7 +113,7 @@ impl Message {
         &self.0
     }
 
-    pub(super) fn into_raft(self) -> eraftpb::Message {
+    pub(crate) fn into_raft(self) -> WireMessage {
         self.0
     }
 }

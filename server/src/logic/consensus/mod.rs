@@ -73,6 +73,7 @@ pub use error::{
     ConfChangeError, ConsensusError, DecodeError, ProposeError, ReadIndexError, StepError,
     TransferError,
 };
+pub(crate) use message::WireMessage;
 pub use message::{Message, MessageKind};
 pub use node::{Consensus, Progress, Status};
 pub use ready::{ReadState, Ready, SoftState};

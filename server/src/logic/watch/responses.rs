@@ -81,6 +81,13 @@ impl Encoded {
         self.len() == 0
     }
 
+    /// Keeps the buffer from growing between the two values of an event. A longer event shares a value.
+    pub(super) fn reserve_event(&mut self, event_bytes: usize) {
+        if event_bytes < 2 * SHARED_BYTES_MIN {
+            self.copied.reserve(event_bytes);
+        }
+    }
+
     pub(super) fn push(&mut self, value: &Bytes) {
         if value.len() < SHARED_BYTES_MIN {
             self.copied.put_slice(value);

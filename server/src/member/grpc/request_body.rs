@@ -17,7 +17,7 @@ use crate::member::api::errors::Refusal;
 use crate::member::api::methods::METHODS;
 use crate::member::api::validate;
 use crate::member::api::watch::take_front;
-use crate::member::net::{Account, CallMemory, CountedBody};
+use crate::member::net::{Account, CallMemory, CountedBody, PrefixFirst};
 use crate::telemetry::{MethodKind, Metrics};
 
 /// The copies of its longest request that a stream of tonic may keep: in the buffer, and in two replies of reflection.
@@ -71,6 +71,7 @@ pub(super) struct RequestBody {
     shape: Option<&'static Shape>,
     /// The beginning of the next such message.
     unmeasured: BytesMut,
+    pieces: PrefixFirst,
     account: Account,
     /// The memory of the call, which includes the request.
     memory: CallMemory,
@@ -98,6 +99,7 @@ impl RequestBody {
             limits,
             shape: lists::shape(service, method),
             unmeasured: BytesMut::new(),
+            pieces: PrefixFirst::default(),
             account: call.account.clone(),
             memory: call.memory.clone(),
             held_bytes: 0,
@@ -180,6 +182,9 @@ impl RequestBody {
     }
 
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        if let Some(rest) = self.pieces.take_rest() {
+            return Poll::Ready(Ok(Some(rest)));
+        }
         loop {
             if self.retention() == Retention::Message {
                 self.hold(self.framing.arrived_bytes() + self.framing.missing_bytes)?;
@@ -193,6 +198,9 @@ impl RequestBody {
             self.received(&data)?;
             if let Some(shape) = self.shape {
                 data = self.measured(shape, data)?;
+            }
+            if self.retention() == Retention::Call {
+                data = self.pieces.cut(data);
             }
             if !data.is_empty() {
                 return Poll::Ready(Ok(Some(data)));
@@ -219,13 +227,14 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(&self.inner, Source::Network(body) if body.is_end_stream())
+        !self.pieces.has_rest()
+            && matches!(&self.inner, Source::Network(body) if body.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.inner {
-            Source::Network(body) => body.size_hint(),
-            Source::Translated(_) => SizeHint::default(),
+            Source::Network(body) if !self.pieces.has_rest() => body.size_hint(),
+            Source::Network(_) | Source::Translated(_) => SizeHint::default(),
         }
     }
 }

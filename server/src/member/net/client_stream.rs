@@ -190,8 +190,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
             if buf.filled().len() == before {
                 return Poll::Ready(Ok(()));
             }
-            frames.push(&buf.filled()[before..]);
-            buf.set_filled(before);
+            let passed = frames.pass(&buf.filled()[before..]);
+            buf.set_filled(before + passed);
+            if passed > 0 {
+                return Poll::Ready(Ok(()));
+            }
         }
         frames.take(buf);
         Poll::Ready(Ok(()))

@@ -33,6 +33,22 @@ impl Frames {
         self.received.extend_from_slice(received);
     }
 
+    /// Returns how many of the `received` bytes the server may read where they are, and keeps the others.
+    pub(super) fn pass(&mut self, received: &[u8]) -> usize {
+        let mut rest = received;
+        while self.received.is_empty()
+            && let Some(unchanged_bytes) = &mut self.unchanged_bytes
+        {
+            let passed = rest.len().min(*unchanged_bytes);
+            rest = &rest[passed..];
+            *unchanged_bytes -= passed;
+            let Some(frame_bytes) = unchanged_frame_bytes(rest) else { break };
+            *unchanged_bytes = frame_bytes;
+        }
+        self.push(rest);
+        received.len() - rest.len()
+    }
+
     /// Returns whether there are bytes for [`Frames::take`].
     pub(super) fn is_ready(&mut self) -> bool {
         self.prepare();
@@ -101,6 +117,23 @@ impl Frames {
     }
 }
 
+/// Returns the length of the first frame, if `bytes` show that it needs no repair.
+fn unchanged_frame_bytes(bytes: &[u8]) -> Option<usize> {
+    let &[a, b, c, kind, ..] = bytes.first_chunk::<FRAME_HEAD_BYTES>()?;
+    let frame_bytes = FRAME_HEAD_BYTES + u32::from_be_bytes([0, a, b, c]) as usize;
+    let is_unchanged = match kind {
+        DATA => frame_bytes > FRAME_HEAD_BYTES,
+        HEADERS => {
+            let frame = bytes.get(..frame_bytes)?;
+            let mut repaired = BytesMut::from(frame);
+            replace_authority(&mut repaired);
+            repaired == frame
+        }
+        _ => true,
+    };
+    is_unchanged.then_some(frame_bytes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -115,11 +148,28 @@ mod tests {
     /// Returns what the server reads if the client sends `sent` in pieces of `piece_len`.
     fn read(sent: &[u8], piece_len: usize) -> Vec<u8> {
         let mut frames = Frames::default();
+        let mut read = Vec::new();
         for piece in sent.chunks(piece_len) {
-            frames.received.extend_from_slice(piece);
-            frames.prepare();
+            read.extend_from_slice(&piece[..frames.pass(piece)]);
+            while frames.is_ready() {
+                let mut buffer = [0; 50];
+                let mut buffer = ReadBuf::new(&mut buffer);
+                frames.take(&mut buffer);
+                read.extend_from_slice(buffer.filled());
+            }
         }
-        frames.received[..frames.ready_bytes].to_vec()
+        read
+    }
+
+    #[test]
+    fn only_empty_data_frames_are_left_out() {
+        let empty = frame(DATA, 0, b"");
+        let kept =
+            [frame(HEADERS, 4, b"\x83"), frame(DATA, 0, &empty), frame(DATA, END_STREAM, b"")];
+        let sent = [PREFACE, &kept.join(&empty[..])].concat();
+        for piece_len in 1..sent.len() {
+            assert_eq!(read(&sent, piece_len), [PREFACE, &kept.concat()].concat());
+        }
     }
 
     #[test]
@@ -143,7 +193,7 @@ mod tests {
                     let data = frame(0, 0, &frame(HEADERS, 4, b"\x41\x01#"));
                     [PREFACE, &data, &frame(HEADERS, flags, &fields), &data].concat()
                 };
-                for piece_len in [1, 7, 1000] {
+                for piece_len in 1..120 {
                     assert_eq!(read(&exchange(sent), piece_len), exchange(expected));
                 }
             }

@@ -9,7 +9,7 @@
 //! - `intake` adds the memory of hyper, which `meter` estimates.
 //! - `client_stream` lets requests wait whose client does not read.
 //! - `frames` and `authority` repair what h2 would refuse. `outbox` merges small writes.
-//! - `seldom` keeps the timers of a connection off the path of each message.
+//! - `seldom` keeps the timers of a connection off the path of each message, and `prefix_first` spares it a copy.
 
 mod acceptor;
 mod authority;
@@ -23,6 +23,7 @@ mod large_reads;
 mod listener;
 mod meter;
 mod outbox;
+mod prefix_first;
 mod scheduler;
 mod seldom;
 mod threads;
@@ -40,6 +41,7 @@ pub(crate) use large_reads::wait_for_read_turn;
 pub(crate) use listener::Stream;
 pub use listener::{ListenError, Listener};
 pub(crate) use outbox::COPY_SKEW_BYTES;
+pub(crate) use prefix_first::PrefixFirst;
 pub(crate) use quorate_transport::Connector;
 pub(crate) use scheduler::{Share, use_reserve};
 pub(crate) use seldom::seldom;

@@ -15,9 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_proto::quoratepb::peer_client::PeerClient;
-use quorate_proto::quoratepb::{
-    ListMembersReply, ListMembersRequest, PingRequest, RaftReply, RaftRequest,
-};
+use quorate_proto::quoratepb::{ListMembersReply, ListMembersRequest, PingRequest, RaftReply};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -27,10 +25,12 @@ use tonic::{Request, Status, Streaming};
 
 use super::admission::{COPY, DATA_LOST, REMOVED, refuse_unverified};
 use super::identity::{UNKNOWN_PROCESS, listed_in};
+use super::outgoing::{OutgoingRequest, call_raft};
 use super::queue::Lane;
 use super::security::Dial;
 use super::{ANSWER_BYTES_MAX, Connected, Peer, Peers, SILENCE_MAX, beat, disks, level, progress};
 use crate::config::is_same_address;
+use crate::logic::consensus::Message;
 use crate::logic::replica::Event;
 use crate::member::net::seldom;
 use crate::member::runtime::handle::{Handle, Stop};
@@ -146,7 +146,7 @@ struct Stream {
     channel: Channel,
     called: ListMembersReply,
     accepted: RaftReply,
-    requests: mpsc::Sender<RaftRequest>,
+    requests: mpsc::Sender<OutgoingRequest>,
 }
 
 /// The streams to one URL.
@@ -332,13 +332,13 @@ impl Sender<'_> {
         let (requests, outgoing) = mpsc::channel(REQUESTS_AHEAD);
         let greeting = Some(peers.greeting(peer.id));
         // Cannot fail: the receiver exists, and the channel is empty.
-        let _ = requests.send(RaftRequest { greeting, ..Default::default() }).await;
+        let _ = requests.send(OutgoingRequest { greeting, ..Default::default() }).await;
         let refused = |status| self.refused(&called, status);
         let mut request = Request::new(ReceiverStream::new(outgoing));
         if lane == Lane::Entries {
             progress::announce(request.metadata_mut());
         }
-        let response = client.raft(request).await.map_err(refused)?;
+        let response = call_raft(channel.clone(), request).await.map_err(refused)?;
         let has_reports = progress::is_announced(response.metadata());
         let lane = if lane == Lane::All && has_reports { Lane::Urgent } else { lane };
         let mut replies = response.into_inner();
@@ -375,10 +375,10 @@ impl Sender<'_> {
             // The level rises before a message can have data of that level.
             let level = self.handle.level().get();
             level::check(self.peer.id, stream.accepted.apply_level, level)?;
-            let messages: Vec<_> = messages.iter().map(|message| message.encode()).collect();
-            let bytes = messages.iter().map(|message| message.len() as u64).sum();
+            let bytes = messages.iter().map(|message| message.encoded_len() as u64).sum();
+            let messages = messages.into_iter().map(Message::into_raft).collect();
             self.peer.counts.sent_bytes.inc_by(bytes);
-            space.send(RaftRequest { greeting: None, messages, level });
+            space.send(OutgoingRequest { greeting: None, messages, level });
         }
     }
 

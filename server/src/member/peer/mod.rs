@@ -27,6 +27,7 @@ mod exit;
 mod identity;
 mod join;
 mod level;
+mod outgoing;
 mod port;
 mod progress;
 mod queue;

@@ -40,7 +40,7 @@ use super::service::Service;
 use super::{SILENCE_MAX, beat};
 use crate::member::net::{
     Acceptor, Account, ClientMemory, ClientThreads, ConnectionLimit, CountedBody, Intake, Listener,
-    STRANGER_BYTES_MAX, Slot, Stream, caller_ip, seldom,
+    PrefixFirst, STRANGER_BYTES_MAX, Slot, Stream, caller_ip, seldom,
 };
 
 /// The largest request of a peer, in bytes: one entry may be as long as the log takes.
@@ -161,7 +161,12 @@ fn answer(
     memory.keep(0, buffer_bytes);
     let arrivals = Arrivals::on(&caller.arrived);
     request.extensions_mut().insert(arrivals.clone());
-    let request = request.map(|rest| RequestBody { head: BytesMut::new(), rest, arrivals });
+    let request = request.map(|rest| RequestBody {
+        head: BytesMut::new(),
+        rest,
+        pieces: PrefixFirst::default(),
+        arrivals,
+    });
     async move {
         let Ok(response) = route(service, Arc::clone(&caller), request).await;
         drop(head);
@@ -225,6 +230,7 @@ struct RequestBody {
     /// The bytes that were read for the greeting. tonic reads them again.
     head: BytesMut,
     rest: CountedBody,
+    pieces: PrefixFirst,
     arrivals: Arrivals,
 }
 
@@ -256,10 +262,13 @@ impl Body for RequestBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        if let Some(rest) = self.pieces.take_rest() {
+            return Poll::Ready(Some(Ok(Frame::data(rest))));
+        }
         if self.head.is_empty() {
             let frame = ready!(Pin::new(&mut self.rest).poll_frame(cx));
             self.arrivals.note_frame();
-            return Poll::Ready(frame);
+            return Poll::Ready(frame).map_ok(|frame| frame.map_data(|data| self.pieces.cut(data)));
         }
         Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.head).freeze()))))
     }

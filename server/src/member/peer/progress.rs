@@ -12,12 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use quorate_proto::quoratepb::{RaftReply, RaftRequest};
+use quorate_proto::quoratepb::RaftReply;
 use tokio::sync::{Notify, mpsc};
 use tonic::Status;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use super::beat;
+use super::outgoing::OutgoingRequest;
 
 const KEY: &str = "quorate-progress";
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -76,12 +77,12 @@ pub(super) fn is_announced(metadata: &MetadataMap) -> bool {
 }
 
 /// Keeps bytes arriving at the receiver.
-pub(super) async fn send_empty_requests(requests: &mpsc::Sender<RaftRequest>) -> Infallible {
+pub(super) async fn send_empty_requests(requests: &mpsc::Sender<OutgoingRequest>) -> Infallible {
     loop {
         for _ in 0..IDLE_BEATS {
             beat::next().await;
         }
         // Fails if other requests wait, which serve as well.
-        let _ = requests.try_send(RaftRequest::default());
+        let _ = requests.try_send(OutgoingRequest::default());
     }
 }

@@ -228,7 +228,7 @@ impl Wal {
         encoder.snapshot(Position::default(), None);
         let mut segment = Segment::new(dir, 0, 0);
         let spare = spares.take(&fs, dir)?;
-        let tail = Tail::begin(&fs, spare, &mut segment, encoder.bytes())?;
+        let tail = Tail::begin(&fs, spare, &mut segment, &encoder.to_vec())?;
         Ok(Self {
             fs,
             dir: dir.to_owned(),
@@ -568,14 +568,16 @@ impl Wal {
             if wal.tail.is_synced() {
                 wal.encoder.crc();
             }
-            let marker_bytes = wal.encoder.bytes().len();
+            let marker_bytes = wal.encoder.len();
             encode(wal);
-            let batch_bytes = wal.encoder.bytes().len();
+            let batch_bytes = wal.encoder.len();
             debug_assert!(batch_bytes as u64 <= bytes_max, "{batch_bytes} > {bytes_max}");
             if batch_bytes == marker_bytes {
                 return Ok(0);
             }
             wal.tail.append(&mut wal.encoder)?;
+            // The encoder must not keep long entries in memory.
+            wal.encoder.clear();
             if let Some(last) = wal.segments.back_mut() {
                 last.bytes = last.bytes.max(wal.tail.offset());
             }
@@ -599,7 +601,7 @@ impl Wal {
         let sequence = self.segments.back().map_or(0, |segment| segment.sequence + 1);
         let mut segment = Segment::new(&self.dir, sequence, self.last_index + 1);
         let spare = self.spares.take(&self.fs, &self.dir)?;
-        self.tail = Tail::begin(&self.fs, spare, &mut segment, self.encoder.bytes())?;
+        self.tail = Tail::begin(&self.fs, spare, &mut segment, &self.encoder.to_vec())?;
         self.segments.push_back(segment);
         Ok(())
     }

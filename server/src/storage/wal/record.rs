@@ -15,6 +15,7 @@
 //! exact bytes that the encoder writes. For the same reason, an entry always has a `data` field, even if it is
 //! empty. So two types that differ in one bit never have the same encoding.
 
+use std::io::IoSlice;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
@@ -42,6 +43,8 @@ pub(super) const MARKER_LENGTHS: RangeInclusive<u64> = 14..=18;
 pub(super) const MARKER_FRAME_BYTES: u64 = WORD_BYTES + 24;
 /// The maximum capacity of the buffers that is kept between batches, in bytes.
 const KEPT_BYTES_MAX: usize = 4 << 20;
+/// An entry of this length is written from its own memory.
+const SHARED_BYTES_MIN: usize = 4 << 10;
 
 pub(in crate::storage) const METADATA: i64 = 1;
 pub(in crate::storage) const ENTRY: i64 = 2;
@@ -94,6 +97,9 @@ pub(super) struct Encoder {
     crc: u32,
     stamp: Option<Stamp>,
     bytes: Vec<u8>,
+    /// The data of each long entry, and the length of `bytes` before it.
+    shared: Vec<(usize, Bytes)>,
+    shared_bytes: usize,
     data: Vec<u8>,
 }
 
@@ -103,22 +109,46 @@ impl Encoder {
         Self { crc, stamp, ..Self::default() }
     }
 
-    /// Returns the records that were encoded since the last call of `clear`.
-    pub(super) fn bytes(&self) -> &[u8] {
-        &self.bytes
+    /// Returns the length of the records that were encoded since the last call of `clear`.
+    pub(super) fn len(&self) -> usize {
+        self.bytes.len() + self.shared_bytes
     }
 
-    /// Calls `write` with the records and `zeros` further bytes.
-    pub(super) fn with_zeros<T>(&mut self, zeros: usize, write: impl FnOnce(&[u8]) -> T) -> T {
+    /// Returns a copy of these records.
+    pub(super) fn to_vec(&self) -> Vec<u8> {
+        self.parts().iter().flat_map(|part| part.iter().copied()).collect()
+    }
+
+    /// Calls `write` with the parts of the records and `zeros` further bytes.
+    pub(super) fn with_zeros<T>(
+        &mut self,
+        zeros: usize,
+        write: impl FnOnce(&mut [IoSlice<'_>]) -> T,
+    ) -> T {
         let len = self.bytes.len();
         self.bytes.resize(len + zeros, 0);
-        let result = write(&self.bytes);
+        let result = write(&mut self.parts());
         self.bytes.truncate(len);
         result
     }
 
+    fn parts(&self) -> Vec<IoSlice<'_>> {
+        let mut parts = Vec::with_capacity(2 * self.shared.len() + 1);
+        let mut from = 0;
+        for (at, data) in &self.shared {
+            parts.extend([IoSlice::new(&self.bytes[from..*at]), IoSlice::new(data)]);
+            from = *at;
+        }
+        if from < self.bytes.len() {
+            parts.push(IoSlice::new(&self.bytes[from..]));
+        }
+        parts
+    }
+
     pub(super) fn clear(&mut self) {
         self.bytes.clear();
+        self.shared.clear();
+        self.shared_bytes = 0;
         self.bytes.shrink_to(KEPT_BYTES_MAX);
         self.data.shrink_to(KEPT_BYTES_MAX);
     }
@@ -146,9 +176,13 @@ impl Encoder {
             r#type: Some(kind.into()),
             term: Some(entry.term),
             index: Some(entry.index),
-            data: Some(entry.data.clone()),
+            data: None,
         };
-        self.record(ENTRY, &message);
+        self.data.clear();
+        message.encode(&mut self.data).expect("a Vec grows as needed");
+        self.data.push(ENTRY_DATA_TAG);
+        prost::encoding::encode_varint(entry.data.len() as u64, &mut self.data);
+        self.finish_record(ENTRY, &entry.data);
     }
 
     pub(super) fn hard_state(&mut self, state: &HardState) {
@@ -173,21 +207,30 @@ impl Encoder {
     }
 
     fn record(&mut self, kind: i64, message: &impl Message) {
-        let mut data = std::mem::take(&mut self.data);
-        data.clear();
-        message.encode(&mut data).expect("a Vec grows as needed");
-        self.crc = crc32c::crc32c_append(self.crc, &data);
-        // Encodes the fields of `walpb.Record` by hand, because its own encoder needs the data as `Bytes`.
+        self.data.clear();
+        message.encode(&mut self.data).expect("a Vec grows as needed");
+        self.finish_record(kind, &Bytes::new());
+    }
+
+    /// Adds a record whose data is `self.data` and then `rest`.
+    fn finish_record(&mut self, kind: i64, rest: &Bytes) {
+        self.crc = crc32c::crc32c_append(crc32c::crc32c_append(self.crc, &self.data), rest);
+        // Encodes the fields of `walpb.Record` by hand, because its own encoder needs the data in one piece.
         let head = walpb::Record { r#type: Some(kind), crc: Some(self.crc), data: None };
-        let length_bytes = prost::encoding::encoded_len_varint(data.len() as u64);
-        let length = head.encoded_len() + 1 + length_bytes + data.len();
-        self.frame_start(length);
+        let data_bytes = self.data.len() + rest.len();
+        let length_bytes = prost::encoding::encoded_len_varint(data_bytes as u64);
+        self.frame_start(head.encoded_len() + 1 + length_bytes + data_bytes);
         head.encode(&mut self.bytes).expect("a Vec grows as needed");
         self.bytes.push(DATA_TAG);
-        prost::encoding::encode_varint(data.len() as u64, &mut self.bytes);
-        self.bytes.extend_from_slice(&data);
+        prost::encoding::encode_varint(data_bytes as u64, &mut self.bytes);
+        self.bytes.extend_from_slice(&self.data);
+        if rest.len() < SHARED_BYTES_MIN {
+            self.bytes.extend_from_slice(rest);
+        } else {
+            self.shared.push((self.bytes.len(), rest.clone()));
+            self.shared_bytes += rest.len();
+        }
         self.frame_end();
-        self.data = data;
     }
 
     fn frame(&mut self, record: &walpb::Record) {
@@ -203,12 +246,14 @@ impl Encoder {
 
     fn frame_end(&mut self) {
         // The buffer always has a multiple of 8 bytes before a record, so its length determines the padding.
-        self.bytes.resize(self.bytes.len().next_multiple_of(8), 0);
+        self.bytes.resize(self.len().next_multiple_of(8) - self.shared_bytes, 0);
     }
 }
 
 /// The tag of the field `data`: number 3, length-delimited.
 const DATA_TAG: u8 = 0x1a;
+/// The tag of the last field of an entry: number 4, length-delimited.
+const ENTRY_DATA_TAG: u8 = 0x22;
 
 /// Returns the length word of a record of `length` bytes.
 pub(super) fn length_word(length: u64) -> u64 {
@@ -410,4 +455,40 @@ pub(super) fn may_begin(prefix: &[u8], length: u64) -> bool {
         }
     }
     unreachable!("the loop ends with the data tag")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_of_any_length_equal_their_protobuf_encoding() {
+        let mut encoder = Encoder::default();
+        let mut expected = Encoder::default();
+        let mut crc = 0;
+        for len in (0..10).chain(SHARED_BYTES_MIN - 10..SHARED_BYTES_MIN + 10).chain([70_000, 1]) {
+            let data = Bytes::from(vec![len as u8; len]);
+            encoder.entry(&Entry {
+                index: 300,
+                term: 2,
+                kind: EntryKind::Normal,
+                data: data.clone(),
+            });
+            let entry = raftpb::Entry {
+                r#type: Some(0),
+                term: Some(2),
+                index: Some(300),
+                data: Some(data),
+            };
+            let data = Bytes::from(entry.encode_to_vec());
+            crc = crc32c::crc32c_append(crc, &data);
+            expected.frame(&walpb::Record {
+                r#type: Some(ENTRY),
+                crc: Some(crc),
+                data: Some(data),
+            });
+            assert_eq!(encoder.len(), expected.bytes.len());
+        }
+        assert!(encoder.to_vec() == expected.bytes);
+    }
 }

@@ -110,13 +110,13 @@ impl Tail {
     /// Before it changes a part of a block, the kernel reads that block from the disk, unless it is cached. So a write that
     /// reaches a new block fills it up with zeros. Only zeros follow the last record, so the file gets the same content.
     pub(super) fn append(&mut self, encoder: &mut Encoder) -> Result<(), WalError> {
-        let end = self.offset + encoder.bytes().len() as u64;
+        let end = self.offset + encoder.len() as u64;
         let is_new_block = end > self.offset.next_multiple_of(BLOCK_BYTES);
         let block_end = end.next_multiple_of(BLOCK_BYTES).min(self.capacity_bytes);
         let zeros = if is_new_block { block_end.saturating_sub(end) } else { 0 };
         self.is_synced = false;
-        let written =
-            encoder.with_zeros(zeros as usize, |bytes| self.file.write_at(self.offset, bytes));
+        let written = encoder
+            .with_zeros(zeros as usize, |parts| self.file.write_parts_at(self.offset, parts));
         written.map_err(WalError::io("write", &self.path))?;
         self.offset = end;
         Ok(())
@@ -194,7 +194,7 @@ mod tests {
             encoder.clear();
             encoder.entry(&Entry { index: 1, term: 1, kind: EntryKind::Normal, data });
             tail.append(&mut encoder).unwrap();
-            records.extend_from_slice(encoder.bytes());
+            records.extend_from_slice(&encoder.to_vec());
             assert_eq!(tail.offset(), records.len() as u64);
             let mut expected = records.clone();
             expected.resize(file_bytes, 0);

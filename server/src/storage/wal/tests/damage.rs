@@ -306,7 +306,7 @@ fn impossible_record_is_refused_with_its_reason() {
         encoder.entry(&entry(2, 1, 1));
         encode(&mut encoder);
         let fs = TestFs::default();
-        fs.put(&Segment::new(dir(), 0, 0).path, encoder.bytes());
+        fs.put(&Segment::new(dir(), 0, 0).path, &encoder.to_vec());
         let text = Wal::read(&fs.shared(), dir(), 0).unwrap_err().to_string();
         assert!(text.contains(expected), "{text}");
     }

@@ -1,0 +1,60 @@
+//! The sender's form of a `RaftRequest`, which encodes each entry straight into the buffer of its stream.
+//!
+//! A nested message and a `bytes` field have the same form on the wire. So the receiver decodes the generated type.
+
+use http::uri::PathAndQuery;
+use quorate_proto::Codec;
+use quorate_proto::quoratepb::{Greeting, RaftReply};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::client::Grpc;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::ANSWER_BYTES_MAX;
+use crate::logic::consensus::WireMessage;
+
+#[derive(prost::Message)]
+pub(super) struct OutgoingRequest {
+    #[prost(message, optional, tag = "1")]
+    pub(super) greeting: Option<Greeting>,
+    #[prost(message, repeated, tag = "2")]
+    pub(super) messages: Vec<WireMessage>,
+    #[prost(uint32, tag = "3")]
+    pub(super) level: u32,
+}
+
+/// Starts the RPC `Raft`.
+pub(super) async fn call_raft(
+    channel: Channel,
+    request: Request<ReceiverStream<OutgoingRequest>>,
+) -> Result<Response<Streaming<RaftReply>>, Status> {
+    let mut client = Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    client.ready().await.map_err(|error| Status::from_error(error.into()))?;
+    let path = PathAndQuery::from_static("/quoratepb.Peer/Raft");
+    client.streaming(request, path, Codec::default()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+    use quorate_proto::quoratepb::RaftRequest;
+
+    use super::*;
+
+    #[test]
+    fn encoding_equals_that_of_the_generated_type() {
+        let append = WireMessage { context: vec![7; 300].into(), commit: 9, ..Default::default() };
+        let outgoing = OutgoingRequest {
+            greeting: Some(Greeting { from: 4, ..Default::default() }),
+            messages: vec![append, WireMessage::default()],
+            level: 2,
+        };
+        let encoded = outgoing.messages.iter().map(|message| message.encode_to_vec().into());
+        let generated = RaftRequest {
+            greeting: outgoing.greeting.clone(),
+            messages: encoded.collect(),
+            level: 2,
+        };
+        assert_eq!(outgoing.encode_to_vec(), generated.encode_to_vec());
+    }
+}
