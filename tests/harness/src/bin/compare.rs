@@ -43,7 +43,7 @@ struct Options {
     /// Keys of the rows that name a million keys; at least 10000
     #[arg(long, value_parser = clap::value_parser!(u64).range(10_000..))]
     keys: Option<u64>,
-    /// Objects in the store of the rows Restore, Backup, CatchUp and List; at least 10000 [default: 300000, about 1 GB]
+    /// Objects in the store of the rows Restore, Backup, CatchUp, List and Growth; at least 10000 [default: 300000, about 1 GB]
     #[arg(long, value_parser = clap::value_parser!(u64).range(10_000..))]
     objects: Option<u64>,
     /// One size for all those objects, at most 30000 [default: mixed]

@@ -23,6 +23,7 @@ pub mod disk;
 pub mod failover;
 pub mod faults;
 pub mod greedy;
+mod growth;
 pub mod idle;
 pub mod kubernetes;
 pub mod large;

@@ -1,6 +1,6 @@
 //! Lists, backups, restores and new members of a store like a cluster's ([`Objects`]).
 //!
-//! None of them changes the objects. So each server fills its store once, and all its samples use that store. Each restore and
+//! None of them changes the size of the store. So each server fills its store once, and all its samples use that store. Each restore and
 //! each new member has a fresh data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,13 +19,13 @@ use super::large::{
 use super::rewrites::state_mib;
 use super::rows::Group;
 use super::sample::{Sample, Scale, run_on, settle, value, wait_for_key};
-use super::syncs;
+use super::{growth, syncs};
 use crate::load::{Objects, Plan, Session, Work, connect};
 use crate::process::usage::cpu_of_ended_children;
 use crate::process::{Kind, Ports, Program, Server};
 
-pub(super) const GROUPS: [Group; 5] =
-    [Group::List, Group::Backup, Group::Restore, Group::CatchUp, Group::Repair];
+pub(super) const GROUPS: [Group; 6] =
+    [Group::List, Group::Backup, Group::Restore, Group::CatchUp, Group::Repair, Group::Growth];
 
 /// The fill has about so many transactions. With few, etcd would send its log to a new member instead of its database.
 const TRANSACTIONS: u64 = 15_000;
@@ -66,6 +66,10 @@ impl Stores {
                 Group::List => store.list(LISTS / scale.divisor)?,
                 Group::Backup => store.back_up()?,
                 Group::Restore => store.restore()?,
+                Group::Growth => {
+                    let state_path = store.state_path();
+                    growth::sample(&mut store.server, &state_path, &store.objects, scale)?
+                }
                 _ => store.catch_up(*group == Group::Repair)?,
             });
         }
@@ -94,9 +98,13 @@ impl Store {
 
     /// Locks the state store into the page cache.
     fn warm(&self) -> anyhow::Result<CachedFile> {
+        CachedFile::of(&self.state_path())
+    }
+
+    fn state_path(&self) -> PathBuf {
         let is_etcd = self.program.kind == Kind::Etcd;
         let name = if is_etcd { "member/snap/db" } else { "member/state.redb" };
-        CachedFile::of(&self.server.data_dir().join(name))
+        self.server.data_dir().join(name)
     }
 
     fn cpu_s(&self) -> anyhow::Result<f64> {

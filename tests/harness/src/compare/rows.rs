@@ -97,6 +97,8 @@ pub enum Group {
     Repair,
     /// CPU per range of 500 objects of that store
     List,
+    /// Compactions, a steady load, a restart and cold lists in that store; the lists need root
+    Growth,
 }
 
 impl Group {
@@ -164,7 +166,7 @@ const fn row(
 const EQUAL: [f64; 3] = [1.0, 0.0, 0.0];
 
 /// All rows in the order of the table. A text that begins with dots continues the row above.
-pub const ROWS: [Row; 70] = [
+pub const ROWS: [Row; 78] = [
     row(
         Group::Put,
         ("put_cpu", "s/10k"),
@@ -411,6 +413,39 @@ pub const ROWS: [Row; 70] = [
         [1.5, 0.0, 0.0],
     ),
     row(Group::List, ("list_cpu", "us"), "CPU per range of 500 objects", [1.0, 0.5, 0.0]),
+    row(
+        Group::Growth,
+        ("compaction_cpu", "ms"),
+        "CPU of a compaction after 1,000 changed objects",
+        EQUAL,
+    ),
+    row(Group::Growth, ("compaction_written", "MiB"), "... bytes written", EQUAL),
+    row(
+        Group::Growth,
+        ("first_compaction_cpu", "ms"),
+        "... CPU of the first one after a start",
+        EQUAL,
+    ),
+    row(
+        Group::Growth,
+        ("mix_cpu", "s/min"),
+        "CPU under a Kubernetes mix of 200 writes a second",
+        EQUAL,
+    ),
+    row(Group::Growth, ("mix_written", "MiB/min"), "... bytes written", EQUAL),
+    row(Group::Growth, ("mix_put_p99", "ms"), "... p99 of a put", EQUAL),
+    row(
+        Group::Growth,
+        ("compacted_start", "s"),
+        "start after deletions, a compaction and a kill",
+        EQUAL,
+    ),
+    row(
+        Group::Growth,
+        ("cold_list", "ms"),
+        "time of a list of 500 objects outside the page cache",
+        EQUAL,
+    ),
     row(
         Group::Archive,
         ("replay", "s"),

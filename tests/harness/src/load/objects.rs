@@ -21,6 +21,7 @@ const SPREAD: f64 = 1.6;
 /// One of so many objects is huge, as a ConfigMap or a CRD may be.
 const HUGE_INTERVAL: u32 = 1000;
 const HUGE_BYTES: usize = 100_000;
+const MEAN_BYTES: usize = 3200;
 const KEY_BYTES: usize = 64;
 /// All values are slices of one buffer of this length.
 const POOL_BYTES: usize = 16 << 20;
@@ -51,6 +52,11 @@ impl Objects {
 
     pub fn keys(&self) -> &Keys {
         &self.keys
+    }
+
+    /// Returns a value of about the mean size.
+    pub fn typical_value(&self) -> Bytes {
+        self.pool.slice(..self.value_bytes.unwrap_or(MEAN_BYTES))
     }
 
     /// Returns key and value of the object that is written as number `index`. Neighbouring keys are written far apart.
