@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::blocking;
 use quorate_harness::load::{RetryingWriters, Session, connect};
 use quorate_harness::login::{Login, verdict};
 use quorate_harness::process::cluster::Cluster;
@@ -124,6 +125,28 @@ fn rollbacks_raise_no_false_alarm() -> Outcome {
 #[test]
 fn rollbacks_to_0_4_raise_no_alarm() -> Outcome {
     alternate_without_alarm(&release_0_4()?)
+}
+
+/// Releases up to 0.5 know no increments of an index file.
+#[test]
+fn rollback_after_kill_revives_no_key() -> Outcome {
+    let mut server = Server::start(&quorate())?;
+    let client = blocking::Client::open(&server.url())?;
+    (0..10).try_for_each(|key| client.put(&format!("key{key}"), "first").map(drop))?;
+    for (deleted, next_binary) in [(0..3, released()?), (3..6, current()), (6..9, current())] {
+        let client = blocking::Client::open(&server.url())?;
+        for key in deleted {
+            client.delete(&format!("key{key}"))?;
+            client.compact(client.put("key9", "later")?, true)?;
+        }
+        let expected = client.all(0)?;
+        server.kill()?;
+        server.set_binary(&next_binary);
+        server.restart()?;
+        ensure!(blocking::Client::open(&server.url())?.all(0)? == expected);
+    }
+    ensure!(!server.log().contains("cannot use an index file"), "{}", server.log());
+    Ok(())
 }
 
 fn alternate_without_alarm(release: &Path) -> Outcome {

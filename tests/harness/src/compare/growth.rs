@@ -18,6 +18,8 @@ use crate::process::usage::precise_cpu;
 const MIB: f64 = 1024.0 * 1024.0;
 const CHANGED_KEYS: u64 = 1000;
 const COMPACTIONS: u64 = 20;
+/// At 10 GB, one compaction of etcd takes minutes.
+const COMPACTIONS_TIME_MAX: Duration = Duration::from_secs(120);
 const WRITES_PER_S: u32 = 200;
 /// The rate of the puts whose latency is measured.
 const PROBES_PER_S: u32 = 50;
@@ -64,15 +66,14 @@ fn unused_order(session: &mut Session, objects: &Objects) -> anyhow::Result<Keys
     Ok(objects.keys().part(rng.u64(..CHANGED_KEYS), u64::MAX))
 }
 
-fn compactions(server: &mut Server, objects: &Objects, count: u64) -> anyhow::Result<Sample> {
-    let mut sample = Sample::new();
-    for _ in 0..count {
-        let costs = change_and_compact(server, objects)?;
-        for (name, cost) in ["compaction_cpu", "compaction_written"].into_iter().zip(costs) {
-            *sample.entry(name).or_default() += cost / count as f64;
-        }
+fn compactions(server: &mut Server, objects: &Objects, count_max: u64) -> anyhow::Result<Sample> {
+    let start = Instant::now();
+    let mut costs = Vec::new();
+    while (costs.len() as u64) < count_max && start.elapsed() < COMPACTIONS_TIME_MAX {
+        costs.push(change_and_compact(server, objects)?);
     }
-    Ok(sample)
+    let mean = |at: usize| costs.iter().map(|cost| cost[at]).sum::<f64>() / costs.len() as f64;
+    Ok(Sample::from([("compaction_cpu", mean(0)), ("compaction_written", mean(1))]))
 }
 
 /// Runs the Kubernetes mix, which compacts every ten seconds at this rate.
