@@ -12,17 +12,20 @@
 //! The test `store_survives_reads_that_give_up` gives up at every page of a read, so it guards new versions of redb.
 //!
 //! A read of many rows gives up too, once for each row, after it has asked the disk for the missing page. The disk then
-//! reads all these pages in parallel.
+//! reads some of these pages in parallel.
 
 use std::cell::Cell;
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use crate::storage::fs::File;
 
-/// A round fetches one level of the tree. Under memory pressure, further rounds might never end.
-const PREFETCH_ROUNDS_MAX: usize = 4;
+/// Each miss of a lookup fetches one level of the tree. Under memory pressure, its misses might never end.
+const PREFETCH_REPEATS_MAX: usize = 4;
+/// The pages of one read in the queue of the disk. A sync of the WAL waits behind them.
+const PREFETCHED_PAGES_MAX: usize = 16;
 
 /// The reaction to a page that is not in memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,16 +60,41 @@ pub(super) fn unless_cold<T>(lookup: impl FnOnce() -> T) -> Option<T> {
 
 /// Reads the pages that `lookup` needs for each of `items`, in parallel. Ends at the first error.
 pub(super) fn prefetch<T, E>(items: &[T], lookup: impl Fn(&T) -> Result<(), E>) -> Result<(), E> {
-    let mut cold = Vec::from_iter(items.iter().map(|item| (item, None)));
-    for _ in 0..PREFETCH_ROUNDS_MAX {
-        for (item, requested) in std::mem::take(&mut cold) {
-            match attempt(OnMiss::Prefetch { requested }, || lookup(item)) {
-                Ok(result) => result?,
-                Err(page) => cold.push((item, Some(page))),
+    let mut pending =
+        VecDeque::from_iter(items.iter().map(|item| Lookup { item, page: None, misses: 0 }));
+    // Each of these lookups has requested another page.
+    let mut reading: VecDeque<Lookup<'_, T>> = VecDeque::new();
+    loop {
+        let may_start = |next: &mut Lookup<'_, T>| {
+            reading.len() < PREFETCHED_PAGES_MAX && !next.shares_page_with(&reading)
+        };
+        let next = pending.pop_front_if(may_start).or_else(|| reading.pop_front());
+        let Some(Lookup { item, page, misses }) = next else { return Ok(()) };
+        match attempt(OnMiss::Prefetch { requested: page }, || lookup(item)) {
+            Ok(result) => result?,
+            Err(_) if misses == PREFETCH_REPEATS_MAX => {}
+            Err(page) => {
+                let missed = Lookup { item, page: Some(page), misses: misses + 1 };
+                let queue =
+                    if missed.shares_page_with(&reading) { &mut pending } else { &mut reading };
+                queue.push_back(missed);
             }
         }
     }
-    Ok(())
+}
+
+/// A lookup of [`prefetch`].
+struct Lookup<'a, T> {
+    item: &'a T,
+    /// The page of the last miss.
+    page: Option<Uncached>,
+    misses: usize,
+}
+
+impl<T> Lookup<'_, T> {
+    fn shares_page_with(&self, others: &VecDeque<Self>) -> bool {
+        others.iter().any(|other| other.page == self.page)
+    }
 }
 
 fn attempt<T>(on_miss: OnMiss, lookup: impl FnOnce() -> T) -> Result<T, Uncached> {

@@ -113,12 +113,18 @@ struct ColdDisk {
     requested: Vec<u64>,
     cached: Vec<u64>,
     waits: u64,
+    requested_max: usize,
 }
 
 impl TestFs {
     /// Empties the page cache. Returns how often a read has waited since the last call.
     pub(crate) fn drop_cache(&self) -> u64 {
         self.0.lock().cold.replace(ColdDisk::default()).map_or(0, |cold| cold.waits)
+    }
+
+    /// Returns the most reads in the queue of the disk since the page cache was emptied.
+    pub(crate) fn longest_read_queue(&self) -> usize {
+        self.0.lock().cold.as_ref().map_or(0, |cold| cold.requested_max)
     }
 
     /// Lets the page cache answer the next `count` reads that must not wait.
@@ -562,8 +568,12 @@ impl File for TestFile {
 
     fn prefetch(&self, range: std::ops::Range<u64>) -> bool {
         self.fs.0.lock().cold.as_mut().is_some_and(|cold| {
-            cold.requested.push(range.start);
-            !cold.cached.contains(&range.start)
+            let is_missing = !cold.cached.contains(&range.start);
+            if is_missing && !cold.requested.contains(&range.start) {
+                cold.requested.push(range.start);
+                cold.requested_max = cold.requested_max.max(cold.requested.len());
+            }
+            is_missing
         })
     }
 

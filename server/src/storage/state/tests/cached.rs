@@ -44,17 +44,22 @@ fn store_survives_reads_that_give_up() {
 }
 
 #[test]
-fn cold_rows_wait_once_for_each_level() {
+fn cold_rows_fill_a_short_disk_queue() {
     let fs = TestFs::recording("member");
-    let (store, revisions, stored) = cold_store(&fs);
-    let waits = [1, revisions.len()].map(|rows| {
+    let (store, ..) = cold_store(&fs);
+    // A leaf has four rows.
+    for (step, leaves) in [(1, 430), (9, 190)] {
+        let rows = (2..2000).filter(|main| main % 7 != 0).step_by(step).map(|main| row(main, 900));
+        let (revisions, stored): (Vec<_>, Vec<_>) =
+            rows.map(|row| (row.key.revision(), row.stored)).unzip();
         fs.drop_cache();
         let mut out = vec![Bytes::new()];
-        store.reader().get_many(&revisions[..rows], &mut out).unwrap();
-        assert_eq!(out[1..], stored[..rows]);
-        fs.drop_cache()
-    });
-    assert!(waits[1] > 0 && waits[1] <= waits[0], "{waits:?}");
+        store.reader().get_many(&revisions, &mut out).unwrap();
+        assert_eq!(out[1..], stored);
+        assert!(fs.longest_read_queue() <= 32, "{}", fs.longest_read_queue());
+        let waits = fs.drop_cache();
+        assert!((1..leaves / 6).contains(&waits), "{waits} waits for {leaves} leaves");
+    }
 }
 
 #[test]
