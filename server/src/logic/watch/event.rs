@@ -85,7 +85,6 @@ impl Event {
     /// Appends the event as an element of `WatchResponse.events`.
     pub(super) fn encode(&self, with_previous: bool, out: &mut Encoded) {
         let len = self.message_len(with_previous);
-        out.reserve_event(self.encoded_len(with_previous));
         encode_key(EVENTS, WireType::LengthDelimited, &mut out.copied);
         encode_varint(len as u64, &mut out.copied);
         if self.is_delete {

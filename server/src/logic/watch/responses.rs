@@ -29,6 +29,8 @@ const HEAD_BYTES_MAX: usize = 64;
 
 /// Values of at least this length are shared by all streams.
 const SHARED_BYTES_MIN: usize = if cfg!(test) { 1 << 10 } else { 16 << 10 };
+/// Values of at least this length are not copied into their event, but only into the responses.
+const DEFERRED_BYTES_MIN: usize = SHARED_BYTES_MIN / 8;
 
 /// The field `WatchResponse.header` and the fields of the header.
 const HEADER: u32 = 1;
@@ -63,7 +65,7 @@ pub struct Notice {
     pub cancel_reason: String,
 }
 
-/// Encoded bytes with large values between them.
+/// Encoded bytes with large values between them. In events, *large* begins at [`DEFERRED_BYTES_MIN`].
 #[derive(Debug, Default)]
 pub(super) struct Encoded {
     pub(super) copied: Vec<u8>,
@@ -81,20 +83,34 @@ impl Encoded {
         self.len() == 0
     }
 
-    /// Keeps the buffer from growing between the two values of an event. A longer event shares a value.
-    pub(super) fn reserve_event(&mut self, event_bytes: usize) {
-        if event_bytes < 2 * SHARED_BYTES_MIN {
-            self.copied.reserve(event_bytes);
-        }
+    pub(super) fn push(&mut self, value: &Bytes) {
+        self.push_or_share(value, DEFERRED_BYTES_MIN);
     }
 
-    pub(super) fn push(&mut self, value: &Bytes) {
-        if value.len() < SHARED_BYTES_MIN {
+    fn push_or_share(&mut self, value: &Bytes, shared_bytes_min: usize) {
+        if value.len() < shared_bytes_min {
             self.copied.put_slice(value);
         } else {
             self.shared.push((self.copied.len(), value.clone()));
             self.shared_bytes += value.len();
         }
+    }
+
+    /// Returns the length without the values that streams share.
+    fn unshared_len(&self) -> usize {
+        let lengths = self.shared.iter().map(|(_, value)| value.len());
+        self.copied.len() + lengths.filter(|len| *len < SHARED_BYTES_MIN).sum::<usize>()
+    }
+
+    /// Appends `events`, and copies each value that is too short for a piece of its own.
+    fn append_for_stream(&mut self, events: &Self) {
+        let mut from = 0;
+        for (at, value) in &events.shared {
+            self.copied.extend_from_slice(&events.copied[from..*at]);
+            self.push_or_share(value, SHARED_BYTES_MIN);
+            from = *at;
+        }
+        self.copied.extend_from_slice(&events.copied[from..]);
     }
 
     pub(super) fn append(&mut self, other: &Self) {
@@ -220,12 +236,12 @@ impl Responses {
             self.too_large_bytes = Some(events.len());
             return;
         }
-        let start = self.begin_message(events.copied.len());
+        let start = self.begin_message(events.unshared_len());
         self.put_header(revision);
         let out = &mut self.encoded.copied;
         put_number(WATCH_ID, watch_id.cast_unsigned(), out);
         put_number(FRAGMENT, u64::from(has_more), out);
-        self.encoded.append(events);
+        self.encoded.append_for_stream(events);
         self.finish_message(start);
         self.new_event_bytes += events.len() as u64;
     }

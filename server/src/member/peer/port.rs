@@ -47,6 +47,8 @@ use crate::member::net::{
 const REQUEST_BYTES_MAX: usize = 512 << 20;
 /// Bytes that a peer may send before this member has read them.
 const WINDOW_BYTES: u32 = 8 << 20;
+/// Each frame costs a system call on both sides. Only a whole frame counts as progress, so a link needs 64 kbit/s.
+const FRAME_BYTES_MAX: u32 = 64 << 10;
 const PONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The largest message, or greeting, of a caller that is not admitted.
 const UNADMITTED_BYTES_MAX: usize = 64 << 10;
@@ -65,6 +67,7 @@ pub(super) async fn serve(
 ) -> Infallible {
     let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())
+        .max_frame_size(FRAME_BYTES_MAX)
         .initial_stream_window_size(WINDOW_BYTES)
         // Raft messages pass a state snapshot that waits for the disk.
         .initial_connection_window_size(2 * WINDOW_BYTES)
@@ -270,6 +273,7 @@ impl Body for RequestBody {
             self.arrivals.note_frame();
             return Poll::Ready(frame).map_ok(|frame| frame.map_data(|data| self.pieces.cut(data)));
         }
-        Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.head).freeze()))))
+        let head = std::mem::take(&mut self.head).freeze();
+        Poll::Ready(Some(Ok(Frame::data(self.pieces.cut(head)))))
     }
 }

@@ -42,6 +42,16 @@ pub(super) struct Borrower {
     waited: Duration,
 }
 
+/// The time at which a borrowed runtime writes messages to their sockets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Departure {
+    /// Slow work may follow. For example, followers should sync beside their leader.
+    Now,
+    /// [`Borrower::next_batch`] follows, which runs the tasks anyway. This saves a poll of the sockets.
+    /// If work arrives just as that wait begins, the messages leave one round later.
+    AtNextWait,
+}
+
 /// The work of the owner thread between two ticks.
 #[derive(Clone, Copy)]
 struct Usage {
@@ -108,12 +118,19 @@ impl Borrower {
         });
     }
 
-    /// Sends messages at once, so that followers sync beside their leader. Returns the members that became unreachable.
-    pub(super) fn send(&self, handle: &Handle, messages: Vec<Message>) -> Vec<u64> {
+    /// Returns the members that became unreachable.
+    pub(super) fn send(
+        &self,
+        handle: &Handle,
+        messages: Vec<Message>,
+        departure: Departure,
+    ) -> Vec<u64> {
         let Some(runtime) = self.borrowed() else { return handle.peers().send(messages) };
         runtime.visit(async {
             let unreachable = handle.peers().send(messages);
-            yield_now().await;
+            if departure == Departure::Now {
+                yield_now().await;
+            }
             unreachable
         })
     }

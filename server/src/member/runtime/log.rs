@@ -131,6 +131,11 @@ impl LogWriter {
         Ok(())
     }
 
+    /// Returns whether [`LogWriter::sync_if_needed`] would wait for the disk.
+    pub(super) fn will_sync(&self) -> bool {
+        self.wants_probe || self.needs_sync
+    }
+
     /// Syncs the log if any appended data must be durable.
     pub(super) fn sync_if_needed(&mut self, status: &LogSync) -> Result<(), RunError> {
         if std::mem::take(&mut self.wants_probe) && !self.needs_sync {

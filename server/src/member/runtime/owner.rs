@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use super::borrower::Borrower;
+use super::borrower::{Borrower, Departure};
 use super::flusher_thread::{ABANDON_TIMEOUT, FlusherThread};
 use super::leader_log::LeaderLog;
 use super::log::{LogWriter, SegmentJob};
@@ -390,13 +390,14 @@ impl<B: BackgroundWork> Owner<B> {
     /// Performs the effects in order. One sync covers all appends. Only after it the writes are reported as
     /// persisted.
     fn perform(&mut self, has_unreported_rows: bool) -> Result<(), RunError> {
+        let departure = self.departure();
         let mut effects = std::mem::take(&mut self.effects);
         let mut persisted = None;
         let mut replies: Vec<(Waiter, Reply)> = Vec::new();
         for effect in effects.drain(..) {
             match effect {
                 Effect::Send(messages) => {
-                    for id in self.borrower.send(&self.handle, messages) {
+                    for id in self.borrower.send(&self.handle, messages, departure) {
                         self.handle.queue().push_event(Event::PeerUnreachable { id });
                     }
                 }
@@ -447,6 +448,13 @@ impl<B: BackgroundWork> Owner<B> {
             self.replica.handle(Event::Persisted { sync }, &mut self.effects)?;
         }
         Ok(())
+    }
+
+    fn departure(&self) -> Departure {
+        let is_quick = |effect: &Effect| matches!(effect, Effect::Send(_) | Effect::Reply { .. });
+        let has_slow_work = self.has_work() || self.log.will_sync();
+        let waits_next = self.effects.iter().all(is_quick) && !has_slow_work;
+        if waits_next { Departure::AtNextWait } else { Departure::Now }
     }
 
     fn report_rows(&self) {
