@@ -1,6 +1,5 @@
 //! Checks the manual against the repository. With `UPDATE_DOCS=1`, the test rewrites the generated pages.
 
-mod chart;
 mod commands;
 mod concepts;
 mod generated;
@@ -10,6 +9,7 @@ mod released;
 
 use std::process::Command;
 
+use quorate_harness::compare::page::{README_HEADING, chart};
 use serde_json::Value;
 
 use commands::Reference;
@@ -72,8 +72,8 @@ fn labels_page_matches_the_keys() {
 
 #[test]
 fn chart_matches_the_benchmarks() {
-    let page = read("docs/benchmarks.md");
-    assert_content("docs/benchmarks.svg", &chart::bars(&chart::ratios(&page, "## One member")));
+    let readme = read("README.md");
+    assert_content("docs/benchmarks.svg", &chart::bars(&chart::ratios(&readme, README_HEADING)));
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn manual_stays_short() {
 #[test]
 fn readme_quotes_the_benchmarks() {
     let (readme, benchmarks) = (read("README.md"), read("docs/benchmarks.md"));
-    let quoted = chart::ratios(&readme, "## Compared with etcd");
+    let quoted = chart::ratios(&readme, README_HEADING);
     assert!(!quoted.is_empty());
     for (label, ratio) in quoted {
         let start = format!("| {label} |");

@@ -1,12 +1,12 @@
 //! Compares the performance of Quorate and etcd.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Parser, ValueEnum};
 use quorate_harness::compare::rows::Group;
 use quorate_harness::compare::sample::Scale;
-use quorate_harness::compare::{Setup, compare, sample_alone, settings};
+use quorate_harness::compare::{Setup, compare, page, sample_alone, settings};
 use quorate_harness::process::tls::TlsFiles;
 use quorate_harness::process::{Program, locate};
 
@@ -71,6 +71,15 @@ struct Options {
     /// Seed of the first setting. Each further setting takes the next seed [default: 1]
     #[arg(long, value_name = "FIRST", requires = "settings")]
     seed: Option<u32>,
+    /// Instead of the rows, measure and rewrite the tables of docs/benchmarks.md and of the README. The samples go to this
+    /// directory, from which the same command resumes. With --quick, the pages go there too. Needs root and strace
+    #[arg(long, value_name = "DIRECTORY", requires = "installed")]
+    #[arg(conflicts_with_all = ["members", "keys", "objects", "value_bytes", "against"])]
+    #[arg(conflicts_with_all = ["alone", "tls", "rows", "json", "settings"])]
+    page: Option<PathBuf>,
+    /// Path of the quorate binary from `cargo install`, for its row of --page
+    #[arg(long, value_name = "PATH", requires = "page")]
+    installed: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
@@ -87,10 +96,27 @@ fn main() -> anyhow::Result<()> {
         Against::Etcd => etcd.clone(),
         Against::Quorate => Program::quorate(locate::quorate(options.quorate.as_deref())?),
     };
+    if let Some(directory) = &options.page {
+        return write_page(directory, ours.path, &options);
+    }
     match options.settings {
         Some(count) => search_settings(&ours, &etcd, options.seed.unwrap_or(1).into(), count),
         None => measure_rows(ours, etcd, options),
     }
+}
+
+fn write_page(directory: &Path, quorate: PathBuf, options: &Options) -> anyhow::Result<()> {
+    let kube_apiserver =
+        options.kube_apiserver.clone().or_else(|| locate::on_path("kube-apiserver"));
+    let binaries = page::Binaries {
+        etcd: options.etcd.clone(),
+        quorate,
+        installed: options.installed.clone().context("--page needs --installed")?,
+        kube_apiserver: kube_apiserver.context(NO_KUBE_APISERVER)?,
+    };
+    let scale = if options.quick { Scale::QUICK } else { Scale::WHOLE };
+    let scale = Scale { pairs: options.pairs.map_or(scale.pairs, usize::from), ..scale };
+    page::write(directory, &binaries, &scale, &mut |line| eprintln!("{line}"))
 }
 
 fn search_settings(ours: &Program, etcd: &Program, first: u64, count: u16) -> anyhow::Result<()> {
@@ -151,7 +177,7 @@ fn measure_rows(ours: Program, etcd: Program, options: Options) -> anyhow::Resul
     });
     let setup = Setup { etcd, ours, groups: groups.into_iter().collect(), scale, kube_apiserver };
     if options.alone {
-        return sample_alone(&setup, &mut |line| println!("{line}"));
+        return sample_alone(&setup, &mut |line| println!("{line}")).map(drop);
     }
     let report = compare(&setup, &mut |line| eprintln!("{line}"))?;
     println!("{report}");

@@ -96,6 +96,15 @@ pub fn secrets(program: &Program, scale: &Scale, kube_apiserver: &Path) -> anyho
     ]))
 }
 
+/// Counts the syncs of all members for the writes of [`secrets`]. Without `strace`, the sample is empty.
+pub fn syncs(program: &Program, scale: &Scale, kube_apiserver: &Path) -> anyhow::Result<Sample> {
+    let counted = super::syncs::of_cluster(program, scale.members, |cluster| {
+        let mut api_server = ApiServer::spawn(kube_apiserver, &cluster.urls())?;
+        new_runtime()?.block_on(write_and_list(&mut api_server, SECRETS / scale.divisor))
+    })?;
+    Ok(Sample::from_iter(counted.map(|count| ("api_server_syncs", count as f64))))
+}
+
 /// Measures the CPU time of all members from their start until `write_secrets.py` exits.
 pub fn script(program: &Program, scale: &Scale, kube_apiserver: &Path) -> anyhow::Result<Sample> {
     let mut cluster = Cluster::start_direct(program, scale.members)?;

@@ -11,6 +11,7 @@
 //! write everything to the disk. Absolute times depend on the machine, so the report shows them as notes only.
 
 use std::collections::BTreeSet;
+use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -30,6 +31,7 @@ pub mod large;
 pub mod leasing;
 pub mod million;
 mod objects;
+pub mod page;
 pub mod ranges;
 pub mod reconnects;
 pub mod report;
@@ -80,10 +82,11 @@ type TakeSamples = fn(&[Program], &Scale) -> anyhow::Result<Vec<Sample>>;
 type TakeApiServerSample = fn(&Program, &Scale, &Path) -> anyhow::Result<Sample>;
 
 /// Scenarios under a real `kube-apiserver`.
-const UNDER_API_SERVER: [(Group, TakeApiServerSample); 3] = [
+const UNDER_API_SERVER: [(Group, TakeApiServerSample); 4] = [
     (Group::Kubernetes, kubernetes::secrets),
     (Group::KubernetesScript, kubernetes::script),
     (Group::KubernetesSteady, kubernetes::steady),
+    (Group::KubernetesSyncs, kubernetes::syncs),
 ];
 
 /// Scenarios whose samples take seconds, with a null run of their own.
@@ -135,34 +138,45 @@ fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 12] {
     ]
 }
 
-/// Takes one sample of each scenario from `setup.ours` alone. Calls `say` with its figures.
-pub fn sample_alone(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<()> {
+/// Takes one sample of each scenario from `setup.ours` alone. Calls `say` with its figures, and returns them all.
+pub fn sample_alone(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Sample> {
+    let mut all = Sample::new();
+    let mut report = |name: &dyn Debug, sample: Sample| {
+        say(&format!("{name:?}: {}", text(&sample)));
+        all.extend(sample);
+    };
     for (group, run) in FAST.iter().filter(|(group, _)| setup.groups.contains(group)) {
-        say(&format!("{group:?}: {}", text(&run(&setup.ours, &setup.scale)?)));
+        report(group, run(&setup.ours, &setup.scale)?);
     }
     for (groups, _, run) in slow(&setup.scale) {
         if groups.iter().any(|group| setup.groups.contains(group)) {
             for sample in run(std::slice::from_ref(&setup.ours), &setup.scale)? {
-                say(&format!("{groups:?}: {}", text(&sample)));
+                report(&groups, sample);
             }
         }
     }
     if let groups @ [_, ..] = &setup.groups_of_objects()[..] {
-        let sample = Stores::default().sample(&setup.ours, &setup.scale, &setup.groups)?;
-        say(&format!("{groups:?}: {}", text(&sample)));
+        report(&groups, Stores::default().sample(&setup.ours, &setup.scale, &setup.groups)?);
     }
     for (group, run) in UNDER_API_SERVER.iter().filter(|(group, _)| setup.groups.contains(group)) {
-        let sample = run(&setup.ours, &setup.scale, setup.kube_apiserver()?)?;
-        say(&format!("{group:?}: {}", text(&sample)));
+        report(group, run(&setup.ours, &setup.scale, setup.kube_apiserver()?)?);
     }
     if setup.groups.contains(&Group::Faults) {
         faults::measure([&setup.ours], &setup.scale, setup.kube_apiserver()?, say)?;
     }
-    Ok(())
+    Ok(all)
 }
 
 /// Measures all rows of the setup. Calls `say` with the figures of each sample.
 pub fn compare(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Report> {
+    let measured = measure_pairs(setup, say)?;
+    let syncs = if setup.groups.contains(&Group::Syncs) { setup.syncs(say)? } else { Vec::new() };
+    let faults =
+        if setup.groups.contains(&Group::Faults) { setup.faults(say)? } else { Vec::new() };
+    Ok(Report::new(setup, &measured, syncs, faults))
+}
+
+fn measure_pairs(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Vec<Measured>> {
     let mut measured = Vec::new();
     for (group, run) in FAST {
         if setup.groups.contains(&group) {
@@ -189,10 +203,7 @@ pub fn compare(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Repor
         };
         measured.push(setup.slow(vec![*group], setup.scale.pairs, run, say)?);
     }
-    let syncs = if setup.groups.contains(&Group::Syncs) { setup.syncs(say)? } else { Vec::new() };
-    let faults =
-        if setup.groups.contains(&Group::Faults) { setup.faults(say)? } else { Vec::new() };
-    Ok(Report::new(setup, &measured, syncs, faults))
+    Ok(measured)
 }
 
 impl Setup {

@@ -83,6 +83,8 @@ pub enum Group {
     KubernetesScript,
     /// CPU at 40 writes a second through kube-apiserver; needs --members 3
     KubernetesSteady,
+    /// Syncs of all members for the writes of Kubernetes; needs --members 3 and strace
+    KubernetesSyncs,
     /// Failed and slow requests to a real kube-apiserver while one member fails; needs --members 3
     Faults,
     /// CPU and memory of a cluster without clients; needs --members 3
@@ -106,7 +108,7 @@ impl Group {
     pub fn of(members: usize) -> Vec<Group> {
         use Group::{
             Failover, Faults, Get, Greedy, Idle, Kubernetes, KubernetesScript, KubernetesSteady,
-            Put, PutLatency, PutRate, Reconnects, Update,
+            KubernetesSyncs, Put, PutLatency, PutRate, Reconnects, Update,
         };
         let of_one = |group: &Group| {
             !matches!(group, PutRate | Failover | Reconnects | Idle)
@@ -126,6 +128,7 @@ impl Group {
                 Kubernetes,
                 KubernetesScript,
                 KubernetesSteady,
+                KubernetesSyncs,
                 Faults,
                 Idle,
             ],
@@ -135,7 +138,11 @@ impl Group {
     pub fn needs_kube_apiserver(&self) -> bool {
         matches!(
             self,
-            Self::Kubernetes | Self::KubernetesScript | Self::KubernetesSteady | Self::Faults
+            Self::Kubernetes
+                | Self::KubernetesScript
+                | Self::KubernetesSteady
+                | Self::KubernetesSyncs
+                | Self::Faults
         )
     }
 }
@@ -166,7 +173,7 @@ const fn row(
 const EQUAL: [f64; 3] = [1.0, 0.0, 0.0];
 
 /// All rows in the order of the table. A text that begins with dots continues the row above.
-pub const ROWS: [Row; 78] = [
+pub const ROWS: [Row; 79] = [
     row(
         Group::Put,
         ("put_cpu", "s/10k"),
@@ -465,6 +472,12 @@ pub const ROWS: [Row; 78] = [
         [0.6, 0.3, 0.0],
     ),
     row(Group::Kubernetes, ("api_server_resident", "MiB"), "... resident memory per member", EQUAL),
+    row(
+        Group::KubernetesSyncs,
+        ("api_server_syncs", "syncs"),
+        "syncs of all members for those Secrets",
+        EQUAL,
+    ),
     row(
         Group::KubernetesScript,
         ("script_cpu", "s"),

@@ -9,6 +9,7 @@ use anyhow::bail;
 use super::large::seconds_of;
 use super::sample::{KEY_BYTES, VALUE_BYTES, run_on, value};
 use crate::load::{Keys, Plan, Work};
+use crate::process::cluster::Cluster;
 use crate::process::{Program, Server, locate};
 
 /// Clients and puts. A server has to sync at least once for each put of one client. Many clients share syncs.
@@ -27,7 +28,28 @@ pub fn count(program: &Program, clients: usize, puts: u64) -> anyhow::Result<Opt
     let connections = clients.min(8);
     run_on(&mut server, &Plan { urls, clients, connections, operations: puts, work })?;
     server.kill()?;
-    Ok(Some(read_summary(&summary)?))
+    Ok(Some(read_summaries(&summary, 1)?))
+}
+
+/// Starts a cluster, runs `load`, and returns how often all members synced. Returns `None` without `strace`.
+pub fn of_cluster(
+    program: &Program,
+    members: usize,
+    load: impl FnOnce(&Cluster) -> anyhow::Result<()>,
+) -> anyhow::Result<Option<u64>> {
+    let summaries = tempfile::NamedTempFile::new()?;
+    let Some(mut wrapper) = counting(summaries.path()) else { return Ok(None) };
+    // Each member appends its summary.
+    wrapper.push("-A".to_owned());
+    let mut cluster = Cluster::start_direct(&program.clone().wrapped(wrapper), members)?;
+    load(&cluster)?;
+    cluster.check_running()?;
+    let mut total = 0;
+    for member in 0..members {
+        cluster.kill(member)?;
+        total = read_summaries(summaries.path(), member + 1)?;
+    }
+    Ok(Some(total))
 }
 
 /// Runs the program and the arguments of `command`, and returns how often it synced. Returns `None` without `strace`.
@@ -37,7 +59,7 @@ pub fn of_command(command: &Command) -> anyhow::Result<Option<u64>> {
     let Some(wrapper) = counting(&summary) else { return Ok(None) };
     let mut counted = Command::new(&wrapper[0]);
     seconds_of(counted.args(&wrapper[1..]).arg(command.get_program()).args(command.get_args()))?;
-    Ok(Some(read_summary(&summary)?))
+    Ok(Some(read_summaries(&summary, 1)?))
 }
 
 /// Returns the words that run a command under `strace`, which stops the command only at its syncs.
@@ -51,12 +73,12 @@ fn counting(summary: &Path) -> Option<Vec<String>> {
     Some(words.map(str::to_owned).into())
 }
 
-/// Waits for the summary, which strace writes after the end of the server.
-fn read_summary(path: &Path) -> anyhow::Result<u64> {
+/// Waits for `count` summaries. strace writes one after the end of each server.
+fn read_summaries(path: &Path, count: usize) -> anyhow::Result<u64> {
     let deadline = Instant::now() + SUMMARY_DEADLINE;
     loop {
         let text = std::fs::read_to_string(path).unwrap_or_default();
-        if let Some(calls) = calls(&text) {
+        if let Some(calls) = calls(&text, count) {
             return Ok(calls);
         }
         if Instant::now() > deadline {
@@ -66,9 +88,9 @@ fn read_summary(path: &Path) -> anyhow::Result<u64> {
     }
 }
 
-/// Returns the sum of the column `calls` for both kinds of syncs, once the summary is complete.
-fn calls(summary: &str) -> Option<u64> {
-    summary.lines().find(|line| line.trim_end().ends_with("total"))?;
+/// Returns the sum of the column `calls` for both kinds of syncs, once `count` summaries are complete.
+fn calls(summary: &str, count: usize) -> Option<u64> {
+    summary.lines().filter(|line| line.trim_end().ends_with("total")).nth(count - 1)?;
     let syncs = summary.lines().filter(|line| line.trim_end().ends_with("sync"));
     syncs.map(|line| line.split_ascii_whitespace().nth(3)?.parse::<u64>().ok()).sum()
 }
@@ -86,7 +108,9 @@ mod tests {
                        \x20 0.00    0.000000           0         1           fsync\n\
                        ------ ----------- ----------- --------- --------- ----------\n\
                        100.00    0.011859          10      1110           total\n";
-        assert_eq!(calls(summary), Some(1101));
-        assert_eq!(calls("% time"), None);
+        assert_eq!(calls(summary, 1), Some(1101));
+        assert_eq!(calls("% time", 1), None);
+        assert_eq!(calls(summary, 2), None);
+        assert_eq!(calls(&summary.repeat(2), 2), Some(2202));
     }
 }

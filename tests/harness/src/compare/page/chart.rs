@@ -9,9 +9,11 @@ const ROW_HEIGHT: f64 = 20.0;
 const TOP: f64 = 46.0;
 /// The length of a bar whose ratio is 1.
 const UNIT: f64 = 200.0;
+/// A longer bar would push its number out of the picture.
+const BAR_MAX: f64 = 390.0;
 
 /// Returns the first column and the column `ratio` of the first table after `heading`.
-pub(crate) fn ratios<'a>(page: &'a str, heading: &str) -> Vec<(&'a str, f64)> {
+pub fn ratios<'a>(page: &'a str, heading: &str) -> Vec<(&'a str, f64)> {
     let (_, section) = page.split_once(heading).expect("the page has the heading");
     let lines = section.lines().skip_while(|line| !line.starts_with('|'));
     let mut rows = lines
@@ -24,20 +26,21 @@ pub(crate) fn ratios<'a>(page: &'a str, heading: &str) -> Vec<(&'a str, f64)> {
 }
 
 /// Returns an SVG image.
-pub(crate) fn bars(ratios: &[(&str, f64)]) -> String {
+pub fn bars(ratios: &[(&str, f64)]) -> String {
     let bottom = TOP + ROW_HEIGHT * ratios.len() as f64;
     let (height, equal) = (bottom + 10.0, LABEL_WIDTH + UNIT);
     let mut svg = format!(
         r##"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" font-family="sans-serif" font-size="12">
 <rect width="{WIDTH}" height="{height}" fill="white"/>
-<text x="10" y="20" font-size="14" font-weight="bold">Quorate divided by etcd, one member. Lower is better.</text>
+<text x="10" y="20" font-size="14" font-weight="bold">Quorate divided by etcd. Lower is better.</text>
 <text x="{equal}" y="38" text-anchor="middle">etcd</text>
 <path d="M{equal} 42V{bottom}" stroke="#888" stroke-dasharray="3"/>
 "##
     );
     for (row, (label, ratio)) in ratios.iter().enumerate() {
         let label = label.replace('`', "").replace('&', "&amp;").replace('<', "&lt;");
-        let (y, width) = (TOP + ROW_HEIGHT * row as f64, (ratio * UNIT).round().max(1.0));
+        let (y, width) =
+            (TOP + ROW_HEIGHT * row as f64, (ratio * UNIT).round().clamp(1.0, BAR_MAX));
         let (base, left, right) = (y + 11.0, LABEL_WIDTH - 8.0, LABEL_WIDTH + width + 5.0);
         let color = if *ratio > 1.0 { "#d55e00" } else { "#0072b2" };
         writeln!(

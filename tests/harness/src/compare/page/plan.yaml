@@ -1,0 +1,126 @@
+# The measurements of `compare --page`, and the tables that show them.
+
+runs:
+  kubernetes: { groups: [Kubernetes], members: 3 }
+  kubernetes-installed: { groups: [Kubernetes], members: 3, is_installed: true }
+  kubernetes-steady: { groups: [KubernetesSteady], members: 3, pairs_max: 3 }
+  kubernetes-syncs: { groups: [KubernetesSyncs], members: 3, pairs_max: 2 }
+  kubernetes-tls: { groups: [Kubernetes], members: 3, has_tls: true, pairs_max: 3 }
+  faults: { groups: [Faults], members: 3 }
+  failover: { groups: [Failover], members: 3, pairs_max: 2 }
+  put: { groups: [Put], members: 3 }
+  latency: { groups: [PutLatency], members: 3 }
+  get: { groups: [Get], members: 3, pairs_max: 3 }
+  greedy: { groups: [Greedy], members: 3, pairs_max: 3 }
+  fan-out: { groups: [FanOut], members: 1 }
+  million: { groups: [Memory, Recovery, Count], members: 1, pairs_max: 2 }
+  rewrites: { groups: [StoreSize], members: 1, pairs_max: 1 }
+  written: { groups: [BytesWritten], members: 1, pairs_max: 2 }
+  syncs: { groups: [Syncs], members: 1 }
+  objects: { groups: [List, Backup, Restore, CatchUp], members: 1 }
+  objects-4000: { groups: [Restore], members: 1, objects: 400000, object_bytes: 4000, pairs_max: 2 }
+  archive: { groups: [Archive], members: 1, is_alone: true }
+  1-gb: { groups: [Growth], members: 1, pairs_max: 1 }
+  1m-keys: { groups: [Growth], members: 1, objects: 1000000, object_bytes: 256, pairs_max: 1 }
+  # At 10 GB, each compaction of etcd takes minutes.
+  10-gb: { groups: [Growth], members: 1, objects: 3000000, is_alone: true }
+  10m-keys: { groups: [Growth], members: 1, objects: 10000000, object_bytes: 256, is_alone: true }
+
+# Each row has a label, a run, a figure and its unit. Tables with one heading stand in their order on the page.
+tables:
+  - heading: Under kube-apiserver
+    ratios:
+      - &cpu ["CPU under `kube-apiserver`", kubernetes, api_server_cpu, s]
+      - &installed ["the same, built by `cargo install`", kubernetes-installed, api_server_cpu, s]
+      - [CPU with TLS, kubernetes-tls, api_server_cpu, s]
+      - [CPU per minute at 40 writes a second, kubernetes-steady, steady_cpu, s]
+      - &memory ["anonymous memory under `kube-apiserver`", kubernetes, api_server_anonymous, MiB]
+      - [resident memory, kubernetes, api_server_resident, MiB]
+      - &syncs ["syncs under `kube-apiserver`", kubernetes-syncs, api_server_syncs, ""]
+  - heading: One of three members fails
+    columns: [[Quorate, faults, ours], [etcd, faults, etcd]]
+    values:
+      - ["each member restarts in turn: failed", Restarts.Failed, ""]
+      - ["`kill -9` of the leader: failed", KilledLeader.Failed, ""]
+      - ["the same: longest wait", KilledLeader.LongestWait, s]
+      - ["a follower is cut off: failed", CutFollower.Failed, ""]
+      - ["the same: slower than 2 s", CutFollower.Slow, ""]
+      - ["the leader is cut off: failed", CutLeader.Failed, ""]
+      - ["the same: slower than 2 s", CutLeader.Slow, ""]
+      - ["a follower is frozen by SIGSTOP: failed", FrozenFollower.Failed, ""]
+      - ["the same: slower than 2 s", FrozenFollower.Slow, ""]
+  - heading: One of three members fails
+    ratios:
+      - &pause ["pause after the leader is killed, mean of 10 kills", failover, killed_gap, s]
+      - [longest pause in 20 stops of the leader by SIGTERM, failover, stopped_gap, s]
+  - heading: Three members
+    ratios:
+      - ["CPU of 10,000 puts", put, put_cpu, s]
+      - &latency ["median latency of a put, one client", latency, lone_p50, µs]
+      - [CPU per linearizable get, get, get_cpu, µs]
+      - [CPU per range of 500 values of 4 KB, get, range_500_cpu, µs]
+  - heading: One member
+    ratios:
+      - ["CPU per event for 10,000 watchers of one prefix", fan-out, fan_out_cpu, µs]
+      - [latency of counting a million keys during writes, million, count_now, µs]
+      - ["memory with a million keys, a minute after loading", million, loaded, MiB]
+      - &start ["time from `kill -9` to the first read, a million keys", million, start, s]
+      - ["state store after ten rewrites of 100,000 keys, each compacted", rewrites, compacted_each, MiB]
+      - ["the same, compacted once", rewrites, compacted_end, MiB]
+  - heading: Disk writes
+    ratios:
+      - ["bytes written per put, 256 clients", written, written_256_many, B]
+      - ["bytes written per put of 1 KiB, 256 clients", written, written_1k_many, B]
+      - ["bytes written per put, one client", written, written_256_one, B]
+      - ["syncs for 1,000 puts, one client", syncs, syncs_of_1, ""]
+      - ["syncs for 20,000 puts, 256 clients", syncs, syncs_of_256, ""]
+  - heading: A greedy client
+    ratios:
+      - [p99 of a put beside the lists, greedy, listed_put, ms]
+      - [peak memory of the leader meanwhile, greedy, listed_memory, MiB]
+      - [time of 160 lists, greedy, list_flood_time, s]
+      - [p99 of a put beside the puts, greedy, written_put, ms]
+      - ["time of 10,000 large puts", greedy, write_flood_time, s]
+  - heading: Ten times the store
+    columns:
+      - ["etcd, 1 GB", 1-gb, etcd]
+      - [1 GB, 1-gb, ours]
+      - [10 GB, 10-gb, ours]
+      - ["etcd, 1M keys", 1m-keys, etcd]
+      - [1M keys, 1m-keys, ours]
+      - [10M keys, 10m-keys, ours]
+    values:
+      - ["compaction of 1,000 changes, mean of up to 20: CPU", compaction_cpu, ms]
+      - ["the same: written", compaction_written, MiB]
+      - ["first compaction after a start: CPU", first_compaction_cpu, ms]
+      - ["mix: written a minute", mix_written, MiB]
+      - ["mix: put p99", mix_put_p99, ms]
+      - ["mix: memory", mix_memory_mib, MiB]
+      - ["start after `kill -9`", compacted_start, s]
+      - [uncached list of 500, cold_list, ms]
+  - heading: A store like a cluster's
+    ratios:
+      - &backup [time of a backup, objects, backup_time, s]
+      - [time of a restore, objects, restore_time, s]
+      - &restore [CPU of a restore, objects, restore_cpu, s]
+      - [syncs of a restore, objects, restore_syncs, ""]
+      - [time from the snapshot file to the first read, objects, first_read, s]
+      - [time until a new member has all objects, objects, join_time, s]
+      - [CPU of both members meanwhile, objects, join_cpu, s]
+      - [CPU per range of 500 objects, objects, list_cpu, µs]
+      - &store [state store, objects, store_mib, MiB]
+  - heading: A store like a cluster's
+    ratios:
+      - ["time to restore values of 4,000 B", objects-4000, restore_time, s]
+      - ["state store after restoring values of 4,000 B", objects-4000, restored_mib, MiB]
+  - heading: Continuous backups
+    columns: [[Quorate, archive, ours]]
+    values:
+      - [largest lag of the archive, archive_lag_s, s]
+      - [peak resident memory of the archiver, archiver_peak_mib, MiB]
+      - [put p99 without the archiver, steady_p99_us, µs]
+      - [put p99 with the archiver on the same machine, followed_p99_us, µs]
+      - [time to restore a million revisions, replay, s]
+
+# The table of the README, and the picture.
+headlines: [*cpu, *installed, *memory, *syncs, *pause, *latency, *start, *backup, *restore, *store]
