@@ -559,6 +559,11 @@ mod tests {
             self.view.flushed(revision, &unflushed.deletions);
         }
 
+        fn has_increments(&self) -> bool {
+            let names = self.fs.shared().read_dir(Path::new("member")).unwrap();
+            names.iter().any(|name| name.to_string_lossy().contains('+'))
+        }
+
         /// Does all work, and returns the length of the new index files.
         fn index_file_bytes(&mut self) -> u64 {
             let mut bytes = 0;
@@ -631,8 +636,7 @@ mod tests {
             (0..puts).for_each(|put| member.put(put % 200));
             member.flush();
             member.index_file_bytes();
-            let names = member.fs.shared().read_dir(Path::new("member")).unwrap();
-            !names.iter().any(|name| name.to_string_lossy().contains('+'))
+            !member.has_increments()
         };
         let are_whole = [200, 1, 1, 1, 1, 1, 5000, 1].map(&mut is_whole_after);
         assert_eq!(are_whole, [true, false, false, false, false, true, true, false]);
@@ -653,7 +657,10 @@ mod tests {
         member.view.write().compact_step(usize::MAX, None);
         member.put(0);
         member.flush();
-        assert!((2000..with_history / 10).contains(&member.index_file_bytes()));
+        member.flusher.request_index_file();
+        let bytes = member.index_file_bytes();
+        assert!(!member.has_increments(), "the increment has {bytes} bytes");
+        assert!((200..with_history / 10).contains(&bytes), "{bytes} after {with_history} bytes");
     }
 
     /// Once, the pin was taken when the index file was requested, and expired before the file was complete.
