@@ -51,6 +51,9 @@ struct Observed {
     compact_revision: i64,
     /// Whether the member has written an index file and has not given up a later one.
     has_index_file: bool,
+    /// Whether the last start could read none of its index files. The seal has sums for only a few files, and this
+    /// process cannot know which sum to keep. So it gives up those files when it begins a new one.
+    has_unread_index_files: bool,
     /// Whether the next start may replace the state store, for which no index file fits.
     may_replace_store: bool,
     /// Whether the member has stored the state of another one at least once.
@@ -60,6 +63,12 @@ struct Observed {
 impl Observed {
     fn of_empty_disk() -> Self {
         Self { compact_revision: -1, ..Self::default() }
+    }
+
+    fn note_index_file_under_way(&mut self) {
+        if std::mem::take(&mut self.has_unread_index_files) {
+            self.has_index_file = false;
+        }
     }
 }
 
@@ -151,6 +160,8 @@ impl Node {
         if !self.is_damaged() {
             start_uses_index_file(self.observed.has_index_file, &report, &self.faults.injected)?;
         }
+        self.observed.has_unread_index_files =
+            report.index_file_revision == 0 && !report.rejected_index_files.is_empty();
         self.observed.applied_revision = report.revision;
         self.disk().set_rates(self.faults.rates);
         Ok(())
@@ -220,6 +231,9 @@ impl Node {
             Turn::Flusher => {
                 self.faults.activity = process.flusher_activity().unwrap_or(Activity::Flush);
                 let step = process.flusher_step();
+                if process.flusher_activity() == Some(Activity::IndexFile) {
+                    self.observed.note_index_file_under_way();
+                }
                 self.note_flusher_step(step.as_ref(), traffic);
             }
             Turn::ReadLog => {
