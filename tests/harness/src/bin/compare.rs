@@ -37,7 +37,7 @@ struct Options {
     /// Members of each cluster
     #[arg(long, default_value_t = 1)]
     members: usize,
-    /// Pairs of samples for each row [default: 5, and 2 for the slowest rows]
+    /// Pairs of samples for each row. Each fault runs twice as often [default: 5, and 2 for the slowest rows]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
     pairs: Option<u8>,
     /// Keys of the rows that name a million keys; at least 10000

@@ -8,6 +8,7 @@ use anyhow::Context as _;
 use quorate_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 
 use super::cache::evict;
+use super::disk::device_written_bytes;
 use super::large::{DEADLINE, wait_for_last_key};
 use super::sample::{KEY_BYTES, Sample, Scale, VALUE_BYTES, run_on, value};
 use crate::blocking::Client;
@@ -53,11 +54,16 @@ fn change_and_compact(server: &mut Server, objects: &Objects) -> anyhow::Result<
     let work = Work::Put { keys, value: objects.typical_value() };
     run_on(server, &Plan { urls, clients: 64, connections: 8, operations: CHANGED_KEYS, work })?;
 
+    let written_before = written_mib(server)?;
     let cpu_before = precise_cpu(server.pid())?;
-    let written_before = server.usage()?.written_bytes;
     session.compact(true)?;
     let cpu = precise_cpu(server.pid())? - cpu_before;
-    Ok([cpu.as_secs_f64() * 1e3, (server.usage()?.written_bytes - written_before) as f64 / MIB])
+    Ok([cpu.as_secs_f64() * 1e3, written_mib(server)? - written_before])
+}
+
+/// Counts all writes to the server's disk, also those of other programs.
+fn written_mib(server: &Server) -> anyhow::Result<f64> {
+    Ok(device_written_bytes(server.folder())? as f64 / MIB)
 }
 
 /// Returns almost all keys, so that each load replaces other rows than the loads before.
@@ -85,6 +91,7 @@ fn steady_load(server: &Server, objects: &Objects, seconds: u64) -> anyhow::Resu
         Work::Put { keys: Keys::below("/probe/", 10, KEY_BYTES), value: value(VALUE_BYTES) };
     let run = |work: &Work, rate: u32| run_open(url, work, seconds * u64::from(rate), rate);
 
+    let written_before = written_mib(server)?;
     let before = server.usage()?;
     let probes = std::thread::scope(|threads| {
         let probing = threads.spawn(|| run(&probe, PROBES_PER_S));
@@ -95,7 +102,7 @@ fn steady_load(server: &Server, objects: &Objects, seconds: u64) -> anyhow::Resu
     let minutes = seconds as f64 / 60.0;
     Ok(Sample::from([
         ("mix_cpu", (after.cpu - before.cpu).as_secs_f64() / minutes),
-        ("mix_written", (after.written_bytes - before.written_bytes) as f64 / MIB / minutes),
+        ("mix_written", (written_mib(server)? - written_before) / minutes),
         ("mix_put_p99", probes.latency_us(0.99) / 1e3),
         ("mix_memory_mib", after.anonymous_bytes as f64 / MIB),
     ]))

@@ -52,7 +52,7 @@ struct Observed {
     /// Whether the member has written an index file and has not given up a later one.
     has_index_file: bool,
     /// Whether the last start could read none of its index files. The seal has sums for only a few files, and this
-    /// process cannot know which sum to keep. So it gives up those files when it begins a new one.
+    /// process protects none of them. So it may give up those files when it begins a new one.
     has_unread_index_files: bool,
     /// Whether the next start may replace the state store, for which no index file fits.
     may_replace_store: bool,

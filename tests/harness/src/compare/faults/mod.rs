@@ -1,7 +1,7 @@
 //! One of three members fails, while a real `kube-apiserver` takes 40 writes per second.
 //!
 //! Each program gets one cluster and one API server, which has all members as its endpoints. Each [`Fault`] is repeated
-//! ten times. A repetition has four phases:
+//! ten times by default. A repetition has four phases:
 //!
 //! 1. The writes begin.
 //! 2. The API server's client backs off from a member that was gone. So the fault waits until each member gets writes,
@@ -36,7 +36,7 @@ use crate::process::Program;
 use crate::process::api_server::ApiServer;
 use crate::process::cluster::Cluster;
 
-const REPETITIONS: u64 = 10;
+const REPETITIONS_PER_PAIR: u64 = 2;
 /// The duration of a cut and of a freeze.
 const OUTAGE: Duration = Duration::from_secs(20);
 /// The writes continue for at least this time after a kill. A usual election is shorter.
@@ -95,7 +95,7 @@ pub fn measure<const PROGRAMS: usize>(
     let mut planes = programs.into_iter().map(start).collect::<anyhow::Result<Vec<_>>>()?;
     let mut impacts = programs.map(|_| Vec::new());
     for fault in Fault::ALL {
-        for _ in 0..(REPETITIONS / scale.divisor).max(1) {
+        for _ in 0..(REPETITIONS_PER_PAIR * scale.pairs as u64 / scale.divisor).max(1) {
             for (at, impact) in run_on_all(&mut planes, fault)?.into_iter().enumerate() {
                 say(&format!("Faults {fault:?} {}: {impact}", programs[at].name()));
                 impacts[at].push(impact);

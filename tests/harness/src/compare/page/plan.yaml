@@ -3,19 +3,19 @@
 runs:
   kubernetes: { groups: [Kubernetes], members: 3 }
   kubernetes-installed: { groups: [Kubernetes], members: 3, is_installed: true }
-  kubernetes-steady: { groups: [KubernetesSteady], members: 3, pairs_max: 3 }
-  kubernetes-syncs: { groups: [KubernetesSyncs], members: 3, pairs_max: 2 }
-  kubernetes-tls: { groups: [Kubernetes], members: 3, has_tls: true, pairs_max: 3 }
-  faults: { groups: [Faults], members: 3 }
-  failover: { groups: [Failover], members: 3, pairs_max: 2 }
+  kubernetes-steady: { groups: [KubernetesSteady], members: 3, pairs_max: 2 }
+  kubernetes-syncs: { groups: [KubernetesSyncs], members: 3, pairs_max: 1 }
+  kubernetes-tls: { groups: [Kubernetes], members: 3, has_tls: true, pairs_max: 2 }
+  faults: { groups: [Faults], members: 3, pairs_max: 2 }
+  failover: { groups: [Failover], members: 3, pairs_max: 1 }
   put: { groups: [Put], members: 3 }
   latency: { groups: [PutLatency], members: 3 }
-  get: { groups: [Get], members: 3, pairs_max: 3 }
-  greedy: { groups: [Greedy], members: 3, pairs_max: 3 }
-  fan-out: { groups: [FanOut], members: 1 }
-  million: { groups: [Memory, Recovery, Count], members: 1, pairs_max: 2 }
+  get: { groups: [Get], members: 3, pairs_max: 2 }
+  greedy: { groups: [Greedy], members: 3, pairs_max: 2 }
+  fan-out: { groups: [FanOut], members: 1, pairs_max: 2 }
+  million: { groups: [Memory, Recovery, Count], members: 1, pairs_max: 1 }
   rewrites: { groups: [StoreSize], members: 1, pairs_max: 1 }
-  written: { groups: [BytesWritten], members: 1, pairs_max: 2 }
+  written: { groups: [BytesWritten], members: 1, pairs_max: 1 }
   syncs: { groups: [Syncs], members: 1 }
   objects: { groups: [List, Backup, Restore, CatchUp], members: 1 }
   objects-4000: { groups: [Restore], members: 1, objects: 400000, object_bytes: 4000, pairs_max: 2 }
@@ -43,9 +43,9 @@ tables:
       - ["each member restarts in turn: failed", Restarts.Failed, ""]
       - ["`kill -9` of the leader: failed", KilledLeader.Failed, ""]
       - ["the same: longest wait", KilledLeader.LongestWait, s]
-      - ["a follower is cut off: failed", CutFollower.Failed, ""]
+      - ["a follower is cut off from its peers: failed", CutFollower.Failed, ""]
       - ["the same: slower than 2 s", CutFollower.Slow, ""]
-      - ["the leader is cut off: failed", CutLeader.Failed, ""]
+      - ["the leader is cut off from its peers: failed", CutLeader.Failed, ""]
       - ["the same: slower than 2 s", CutLeader.Slow, ""]
       - ["a follower is frozen by SIGSTOP: failed", FrozenFollower.Failed, ""]
       - ["the same: slower than 2 s", FrozenFollower.Slow, ""]
