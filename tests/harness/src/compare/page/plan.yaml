@@ -5,16 +5,15 @@ runs:
   kubernetes-installed: { groups: [Kubernetes], members: 3, is_installed: true }
   kubernetes-steady: { groups: [KubernetesSteady], members: 3, pairs_max: 2 }
   kubernetes-syncs: { groups: [KubernetesSyncs], members: 3, pairs_max: 1 }
-  kubernetes-tls: { groups: [Kubernetes], members: 3, has_tls: true, pairs_max: 2 }
+  kubernetes-tls: { groups: [Kubernetes], members: 3, has_tls: true, pairs_max: 1 }
   faults: { groups: [Faults], members: 3, pairs_max: 2 }
   failover: { groups: [Failover], members: 3, pairs_max: 1 }
-  put: { groups: [Put], members: 3 }
+  put: { groups: [Put], members: 3, pairs_max: 2 }
   latency: { groups: [PutLatency], members: 3 }
   get: { groups: [Get], members: 3, pairs_max: 2 }
   greedy: { groups: [Greedy], members: 3, pairs_max: 2 }
   fan-out: { groups: [FanOut], members: 1, pairs_max: 2 }
   million: { groups: [Memory, Recovery, Count], members: 1, pairs_max: 1 }
-  rewrites: { groups: [StoreSize], members: 1, pairs_max: 1 }
   written: { groups: [BytesWritten], members: 1, pairs_max: 1 }
   syncs: { groups: [Syncs], members: 1 }
   objects: { groups: [List, Backup, Restore, CatchUp], members: 1 }
@@ -65,8 +64,6 @@ tables:
       - [latency of counting a million keys during writes, million, count_now, µs]
       - ["memory with a million keys, a minute after loading", million, loaded, MiB]
       - &start ["time from `kill -9` to the first read, a million keys", million, start, s]
-      - ["state store after ten rewrites of 100,000 keys, each compacted", rewrites, compacted_each, MiB]
-      - ["the same, compacted once", rewrites, compacted_end, MiB]
   - heading: Disk writes
     ratios:
       - ["bytes written per put, 256 clients", written, written_256_many, B]
