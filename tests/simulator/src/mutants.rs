@@ -11,19 +11,20 @@
 //! ```
 //!
 //! [`run`] copies the project to a scratch folder, applies all patches there, adds the function `mutant`, and
-//! builds the simulator once. Then it runs that simulator without a mistake and once with each. So the shipped code
-//! knows nothing of the mistakes.
+//! builds the simulator once. So the shipped code knows nothing of the mistakes. Then it runs seeds with each
+//! mistake. The first seed that fails must pass without the mistake, or else the failure has another cause.
 //!
 //! A patch needs only the lines that it changes, or one unchanged line next to new ones. The numbers in `@@` may be
 //! wrong, but the lines must occur in the file as they are in the patch.
 
-use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
+
+use crate::runner::THREADS;
 
 const PROJECT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const PATCHES: &str = "tests/mutants";
@@ -69,34 +70,33 @@ pub fn check_patches() -> anyhow::Result<()> {
     apply(Path::new(PROJECT), true)
 }
 
-/// Runs the simulator with each mistake and prints which invariant has found it. Returns whether all were found, and
-/// nothing was found without a mistake. `scratch` keeps the build for the next time.
+/// Runs the simulator with each mistake and prints which invariant has found it. Returns whether all were found.
+/// `scratch` keeps the build for the next time.
 ///
 /// # Errors
 /// If the patches do not apply or the simulator cannot be built or run.
 pub fn run(scratch: &Path) -> anyhow::Result<bool> {
     let mutants = all()?;
     let simulator = build(scratch)?;
-    let mut is_right = true;
-    let sizes: BTreeSet<&str> = mutants.iter().map(|mutant| &*mutant.seeds.members).collect();
-    for members in sizes {
-        let same_size = mutants.iter().filter(|mutant| mutant.seeds.members == members);
-        let max = same_size.map(|mutant| mutant.seeds.max).max().unwrap_or(0);
-        let unexpected =
-            first_failure(&simulator, None, &Seeds { max, members: members.to_owned() })?;
-        is_right &= unexpected.is_none();
-        let found = unexpected.as_deref().unwrap_or("no invariant broke, as expected");
-        println!("{:<34}{found}", format!("(no mistake, members: {members})"));
+    let mut found = 0;
+    for mutant in &mutants {
+        let Mutant { name, seeds } = mutant;
+        match first_failure(&simulator, mutant)? {
+            None => println!("{name:<34}NOT FOUND within {} seeds", seeds.max),
+            Some((seed, line)) if passes(&simulator, &seeds.members, seed)? => {
+                found += 1;
+                println!("{name:<34}{line}");
+            }
+            Some((seed, _)) => {
+                println!(
+                    "{name:<34}FAILS WITHOUT THE MISTAKE: --members {} --seed {seed}",
+                    seeds.members
+                );
+            }
+        }
     }
-    let mut missed = 0;
-    for Mutant { name, seeds } in &mutants {
-        let found = first_failure(&simulator, Some(name), seeds)?;
-        missed += usize::from(found.is_none());
-        let found = found.unwrap_or_else(|| format!("NOT FOUND within {} seeds", seeds.max));
-        println!("{name:<34}{found}");
-    }
-    println!("{} of {} mistakes found", mutants.len() - missed, mutants.len());
-    Ok(is_right && missed == 0)
+    println!("{found} of {} mistakes found", mutants.len());
+    Ok(found == mutants.len())
 }
 
 /// Reads the names and first lines of all patches.
@@ -195,19 +195,37 @@ fn copy_project(to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs seeds with a mistake, or without one. Returns the first line about a broken invariant.
-fn first_failure(
-    simulator: &Path,
-    mutant: Option<&str>,
-    Seeds { max, members }: &Seeds,
-) -> anyhow::Result<Option<String>> {
+/// Runs seeds with a mistake. Returns the first seed that breaks an invariant, and the line that reports it.
+fn first_failure(simulator: &Path, mutant: &Mutant) -> anyhow::Result<Option<(u64, String)>> {
+    let Seeds { max, members } = &mutant.seeds;
+    // One long run would go on after its first failure.
+    for from in (1..=*max).step_by(THREADS) {
+        let count = (max - from + 1).min(THREADS as u64);
+        let mut command = command(simulator, members);
+        command.args(["--from", &from.to_string(), "--seeds", &count.to_string()]);
+        command.env(VARIABLE, &mutant.name);
+        let output = command.output().context("cannot run the simulator")?;
+        let failure = String::from_utf8_lossy(&output.stdout).lines().find_map(|line| {
+            let (seed, _) = line.strip_prefix("seed ")?.split_once(" broke ")?;
+            Some((seed.parse().ok()?, line.to_owned()))
+        });
+        if failure.is_some() {
+            return Ok(failure);
+        }
+    }
+    Ok(None)
+}
+
+/// Runs one seed without a mistake.
+fn passes(simulator: &Path, members: &str, seed: u64) -> anyhow::Result<bool> {
+    let mut command = command(simulator, members);
+    command.args(["--from", &seed.to_string(), "--seeds", "1"]);
+    Ok(command.output().context("cannot run the simulator")?.status.success())
+}
+
+fn command(simulator: &Path, members: &str) -> Command {
     let mut command = Command::new(simulator);
-    command.args(["--seeds", &max.to_string(), "--members"]).args(members.split(' '));
+    command.arg("--members").args(members.split(' '));
     command.env_remove(VARIABLE).stderr(Stdio::inherit());
-    command.envs(mutant.map(|name| (VARIABLE, name)));
-    let output = command.output().context("cannot run the simulator")?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    let failure = text.lines().find(|line| line.starts_with("seed ") && line.contains(" broke "));
-    let has_failed = !output.status.success() && mutant.is_none();
-    Ok(failure.map(str::to_owned).or_else(|| has_failed.then(|| text.into_owned())))
+    command
 }

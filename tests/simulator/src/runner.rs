@@ -20,7 +20,7 @@ use super::coverage::{Coverage, Possible};
 use super::invariants::Violation;
 use super::trace::Trace;
 
-const THREADS: usize = 2;
+pub(crate) const THREADS: usize = 2;
 /// The number of failures after which no further seed starts.
 pub const FAILURES_MAX: usize = 3;
 
