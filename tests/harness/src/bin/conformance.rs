@@ -2,10 +2,12 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Mutex;
 
 use anyhow::ensure;
 use clap::Parser;
 use quorate_harness::conformance::run::{self, Outcome, Target};
+use quorate_harness::conformance::script::Script;
 use quorate_harness::conformance::session::Session;
 use quorate_harness::conformance::{ids, report};
 use quorate_harness::process::{Program, locate};
@@ -38,16 +40,14 @@ struct Options {
     verbose: bool,
 }
 
+/// A file mostly waits, for elections and leases.
+const CLUSTERS_AT_ONCE: usize = 3;
+
 fn main() -> anyhow::Result<ExitCode> {
     let options = Options::parse();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(run_files(&options))
-}
-
-async fn run_files(options: &Options) -> anyhow::Result<ExitCode> {
-    let target = target(options)?;
+    let target = target(&options)?;
     if let Target::Url(url) = &target {
-        let keys = Session::connect(url).await?.keys().await?;
+        let keys = block_on(async { Session::connect(url).await?.keys().await })?;
         ensure!(keys == 0, "{url} holds {keys} keys, and the first case would delete them");
     }
     let folder = run::folder();
@@ -55,26 +55,62 @@ async fn run_files(options: &Options) -> anyhow::Result<ExitCode> {
     let mut scripts = run::scripts(&folder)?;
     let only = options.only.clone().unwrap_or_default();
     scripts.retain(|script| script.name.contains(&only));
-    let mut outcomes: Vec<Outcome> = Vec::new();
-    for script in &mut scripts {
-        if options.update {
-            if let Err(error) = run::update(script, &target).await {
-                println!("{error:#}");
-                continue;
-            }
-            std::fs::write(folder.join(format!("{}.txt", script.name)), script.text())?;
-        }
-        let outcome = run::run(script, &target).await?;
-        outcome.failures().for_each(|difference| println!("{difference}"));
-        if options.verbose {
-            outcome.not_run(script).iter().for_each(|line| println!("{line}"));
-        }
-        outcomes.push(outcome);
-    }
+    let outcomes = run_files(&mut scripts, &target, &options)?;
     let later = claims.values().filter(|claim| claim.later.is_some()).count();
     print!("{}", report::table(&outcomes, claims.len(), later));
     let failed = outcomes.iter().any(|outcome| outcome.counts().failed > 0);
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Returns the outcomes in the order of the files.
+fn run_files(
+    scripts: &mut [Script],
+    target: &Target,
+    options: &Options,
+) -> anyhow::Result<Vec<Outcome>> {
+    let may_overlap = matches!(target, Target::Cluster { .. }) && !options.update;
+    let threads = if may_overlap { CLUSTERS_AT_ONCE } else { 1 };
+    let mut results: Vec<_> = scripts.iter().map(|_| Ok(None)).collect();
+    let queue = Mutex::new(scripts.iter_mut().zip(&mut results));
+    let next = || queue.lock().expect("taking a file does not panic").next();
+    std::thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                while let Some((script, result)) = next() {
+                    *result = block_on(run_file(script, target, options));
+                    if result.is_err() {
+                        return;
+                    }
+                }
+            });
+        }
+    });
+    results.into_iter().filter_map(Result::transpose).collect()
+}
+
+/// Returns `None` if `--update` cannot record the file.
+async fn run_file(
+    script: &mut Script,
+    target: &Target,
+    options: &Options,
+) -> anyhow::Result<Option<Outcome>> {
+    if options.update {
+        if let Err(error) = run::update(script, target).await {
+            println!("{error:#}");
+            return Ok(None);
+        }
+        std::fs::write(run::folder().join(format!("{}.txt", script.name)), script.text())?;
+    }
+    let outcome = run::run(script, target).await?;
+    outcome.failures().for_each(|difference| println!("{difference}"));
+    if options.verbose {
+        outcome.not_run(script).iter().for_each(|line| println!("{line}"));
+    }
+    Ok(Some(outcome))
+}
+
+fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future)
 }
 
 fn target(options: &Options) -> anyhow::Result<Target> {
