@@ -99,6 +99,10 @@ impl Sweep {
             kinds.extend(most_similar(&contents, page).map(Damage::CopyOf));
             cases.extend(kinds.into_iter().map(|damage| (page, damage)));
         }
+        for &page in &pages {
+            let flips = separator_flips(&contents[page * PAGE_BYTES as usize..], &mut rng);
+            cases.extend(flips.into_iter().map(|damage| (page, damage)));
+        }
         let mut sweep = Self { disk, moment, expected: Vec::new(), cases };
         let mut expected = Vec::new();
         let played = sweep.play(None, &mut |result| {
@@ -183,6 +187,20 @@ fn most_similar(file: &[u8], page: usize) -> Option<usize> {
     let others = (1..pages.len())
         .filter(|other| pages[*other][0] == pages[page][0] && pages[*other] != pages[page]);
     others.max_by_key(|other| words(*other).filter(|word| own.contains(word)).count())
+}
+
+/// Returns flips that lower or raise a separator, if this is a branch page of the rows. A random bit rarely does that.
+///
+/// The layout is from redb's design document: a head, a checksum and a number for each child, the ends of the keys, the keys.
+fn separator_flips(page: &[u8], rng: &mut Rng) -> Vec<Damage> {
+    let [2, _, keys @ 1..100, 0, ..] = *page else { return Vec::new() };
+    let ends_at = 8 + 24 * (usize::from(keys) + 1);
+    let keys_at = ends_at + 4 * usize::from(keys);
+    let ends = page[ends_at..keys_at - 4].as_chunks().0.iter();
+    let starts = ends.map(|end| u32::from_le_bytes(*end) as usize).chain([keys_at]);
+    // The eighth byte of a key is the lowest of its revision.
+    let bytes = starts.map(|start| start + 7).filter(|byte| *byte < PAGE_BYTES as usize);
+    bytes.map(|byte| Damage::Bit(8 * byte + rng.index(7))).collect()
 }
 
 /// Writes leases, roles and history in many flushes, so that pages have a former content.

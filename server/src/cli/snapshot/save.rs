@@ -350,6 +350,7 @@ fn save_stopped(
         .map_err(io::Error::from)
         .and_then(|file| file.sync_all())
         .map_err(written())?;
+    salvaged.add_late_losses();
     let lost_rows = salvaged.lost_rows();
     for (revision, key) in &lost_rows {
         let key = key.as_ref().map_or("an unknown key".into(), |key| crate::text::key(key));

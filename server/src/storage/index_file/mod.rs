@@ -16,6 +16,7 @@
 //!
 //! Numbers are little-endian, and checksums are CRC-32C. The writer writes and syncs `*.idx.part`, renames the
 //! file to its final name, and syncs the folder. So a crash never leaves an incomplete file under a final name.
+//! A complete increment keeps that suffix.
 
 use std::io;
 use std::path::{Path, PathBuf};

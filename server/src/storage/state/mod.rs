@@ -14,6 +14,7 @@
 //! - Any number of threads read: each call of a [`StoreReader`] sees the rows of one flush.
 //! - Every value has a checksum, and every read verifies it. The `seal` proves that no value is missing or outdated.
 //! - Rows must be in ascending order, and there must be as many rows as the file claims.
+//! - A deletion proves that a missing key is absent: see `search`.
 //! - redb may panic if its file is damaged. [`panics`] turns such a panic into an error.
 //! - A failed read leaves the store usable. After a failed flush, the store accepts no further call, and the process ends.
 //!
@@ -39,6 +40,7 @@ mod rewrite;
 mod runs;
 mod scrub;
 mod seal;
+mod search;
 mod tables;
 #[cfg(test)]
 mod tests;

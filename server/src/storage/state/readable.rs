@@ -3,6 +3,8 @@
 //! A row with a wrong checksum is left out. An unreadable page does not say where the next page begins. So the scan
 //! searches for the first revision at which a read no longer fails for the same reason.
 //! A copy of a later page counts as unreadable, because the scan would continue after its original.
+//!
+//! A corrupt branch page can mislead a [search](super::search) past intact rows. So a call continues the previous scan if it can.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,6 +17,7 @@ use redb::{Database, ReadableDatabase as _};
 use super::error::{Fault, OpenError};
 use super::open::{check_identity, unreadable};
 use super::peek::{Overlay, verify_pages};
+use super::reader::Scan;
 use super::seal::RecordSums;
 use super::tables::{self, Header, REVISION_FIRST};
 use super::{Opened, StateStore, StoreOptions, StoreReader, panics};
@@ -90,6 +93,8 @@ fn readable_records(
 
 /// The rows of a damaged store. Scans leave out the rows that cannot be read, and remember them.
 pub struct ReadableRows {
+    /// The previous scan, and the revision at which it continues.
+    paused: Mutex<Option<(Revision, Scan)>>,
     reader: StoreReader,
     /// Later rows are left out: the header is outdated, and the WAL has their entries.
     last_main: i64,
@@ -104,7 +109,13 @@ impl ReadableRows {
     }
 
     pub(crate) fn upto(reader: StoreReader, last_main: i64) -> Self {
-        Self { reader, last_main, lost: Mutex::default(), lost_spans: Mutex::default() }
+        Self {
+            paused: Mutex::default(),
+            reader,
+            last_main,
+            lost: Mutex::default(),
+            lost_spans: Mutex::default(),
+        }
     }
 
     /// Returns the revision of each row that a scan has left out, and its key if that can be read.
@@ -127,7 +138,7 @@ impl ReadableRows {
         let one = ScanBounds { rows_max: 1, bytes_max: usize::MAX };
         let mut rows = Vec::new();
         let scanned =
-            self.reader.scan_with(revision_at(position), one, &mut rows, |_, _, _| Ok(()));
+            self.reader.scan_with(None, revision_at(position), one, &mut rows, |_, _, _| Ok(()));
         // The scan also looks at the row after its last one.
         match rows.first() {
             Some(row) => self.misplacement(revision_at(position), row),
@@ -201,23 +212,28 @@ impl Rows for ReadableRows {
     ) -> Result<bool, RowsError> {
         let mut rows = Vec::new();
         let mut has_more = true;
+        let mut paused = self.paused.lock().take().filter(|(next, _)| *next == from);
         while rows.is_empty() && has_more {
-            let scanned = self.reader.scan_with(from, bounds, &mut rows, |key, raw, _| {
+            let scan = paused.take().map(|(_, scan)| scan);
+            let has_searched = scan.is_none();
+            let scanned = self.reader.scan_with(scan, from, bounds, &mut rows, |key, raw, _| {
                 let lost_key = stored::key(&Bytes::copy_from_slice(raw));
                 self.lost.lock().insert(key.revision(), lost_key);
                 Ok(())
             });
             let failure = match (scanned, self.cut_misplaced(from, &mut rows)) {
-                (Ok(is_cut), None) => {
-                    has_more = is_cut;
+                (Ok(scan), None) => {
+                    has_more = scan.is_some();
+                    *self.paused.lock() =
+                        rows.last().map(|row| row.key.revision().next()).zip(scan);
                     break;
                 }
                 (Err(error), _) if !self.reader.is_fault_of_file(&error) => return Err(error),
                 (_, Some(misplacement)) => misplacement,
                 (Err(error), None) => error.to_string(),
             };
-            // After some rows, the next call begins at the unreadable page.
-            if rows.is_empty() {
+            // After some rows, the next call begins at the unreadable page. `skip` needs the failure of a search.
+            if rows.is_empty() && has_searched {
                 from = self.skip(from, &failure);
                 has_more = from.main <= self.last_main;
             }

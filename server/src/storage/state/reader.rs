@@ -7,6 +7,7 @@
 //! If a rewrite replaces the file during a call, the call continues on the old file. The next call uses the new
 //! file, which has the same rows.
 
+use std::iter::Peekable;
 use std::ops::{Deref, Range};
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use redb::{Database, ReadableTable};
+use redb::{Database, OwnedRange, ReadableTable};
 
 use super::backend::OpenDatabase;
 use super::cached::{prefetch, unless_cold, without_waiting};
@@ -23,7 +24,7 @@ use super::error::Fault;
 use super::leaf::reading_rows;
 use super::panics::{self, FileScope};
 use super::runs::{Skipped, runs, worth_a_walk};
-use super::tables::{RowTable, open_rows, row_key};
+use super::tables::{REVISION_FIRST, RowTable, open_rows, row_key};
 use crate::logic::mvcc::{Revision, Row, RowKey, Rows, RowsError, ScanBounds};
 
 /// The state that the store shares with its readers.
@@ -170,17 +171,27 @@ impl StoreReader {
         self.shared.is_confirmed.store(true, Ordering::SeqCst);
     }
 
+    /// Continues a scan that has `paused` before `from`, or begins there. Returns the scan if more rows may follow.
     pub(super) fn scan_with(
         &self,
+        paused: Option<Scan>,
         from: Revision,
         bounds: ScanBounds,
         out: &mut Vec<Row>,
         on_damage: impl OnDamage,
-    ) -> Result<bool, RowsError> {
-        let database = self.shared.database().map_err(|fault| self.shared.error(&fault))?;
+    ) -> Result<Option<Scan>, RowsError> {
+        let failed = |fault: Fault| self.shared.error(&fault);
+        let database = self.shared.database().map_err(failed)?;
+        let is_from_start = from <= Revision::new(REVISION_FIRST, 0);
         let from = RowKey::new(from, false);
-        scan(&database, from.as_bytes(), bounds, out, on_damage)
-            .map_err(|fault| self.shared.error(&fault))
+        let mut scan = match paused {
+            Some(scan) => scan,
+            // No separator is below the empty key.
+            None if is_from_start => Scan::begin(&database, &[]).map_err(failed)?,
+            None => Scan::begin(&database, from.as_bytes()).map_err(failed)?,
+        };
+        let has_more = scan.read(from.as_bytes(), bounds, out, on_damage).map_err(failed)?;
+        Ok(has_more.then_some(scan))
     }
 
     /// Returns the revision of the row before `key`, if that row can be read.
@@ -244,7 +255,9 @@ impl Rows for StoreReader {
         bounds: ScanBounds,
         out: &mut Vec<Row>,
     ) -> Result<bool, RowsError> {
-        self.scan_with(from, bounds, out, |_, _, fault| Err(fault))
+        let database = self.shared.database().map_err(|fault| self.shared.error(&fault))?;
+        let from = RowKey::new(from, false);
+        scan(&database, from.as_bytes(), bounds, out).map_err(|fault| self.shared.error(&fault))
     }
 }
 
@@ -255,53 +268,70 @@ impl<F: FnMut(&RowKey, &[u8], Fault) -> Result<(), Fault>> OnDamage for F {}
 /// Appends the rows from `from` on to `out`, in ascending order. Returns whether more rows may follow.
 ///
 /// # Errors
-/// The errors of `on_damage`. [`Fault::Damaged`] if a row is out of order, because a page has the content of another page.
+/// [`Fault::Damaged`] if a row is corrupt, or out of order because a page has the content of another page.
 pub(super) fn scan(
     database: &Database,
     from: &[u8],
     bounds: ScanBounds,
     out: &mut Vec<Row>,
-    on_damage: impl OnDamage,
 ) -> Result<bool, Fault> {
-    let table = panics::lookup(|| open_rows(database))?;
-    panics::lookup(|| reading_rows(|| scan_table(&table, from, bounds, out, on_damage)))
+    Scan::begin(database, from)?.read(from, bounds, out, |_, _, fault| Err(fault))
 }
 
-fn scan_table(
-    table: &RowTable,
-    from: &[u8],
-    bounds: ScanBounds,
-    out: &mut Vec<Row>,
-    mut on_damage: impl OnDamage,
-) -> Result<bool, Fault> {
-    let (mut rows, mut bytes) = (0, 0);
-    let mut last: Option<RowKey> = None;
-    for pair in ReadableTable::range(table, from..)? {
-        if rows >= bounds.rows_max || bytes >= bounds.bytes_max {
-            return Ok(true);
-        }
-        let (key, raw) = pair?;
-        let key = row_key(key.value())?;
-        let stored = match stored(&key, raw.value()) {
-            Ok(stored) => stored,
-            Err(fault) => {
-                on_damage(&key, raw.value(), fault)?;
-                continue;
-            }
-        };
-        let ascends = match &last {
-            Some(last) => last.as_bytes() < key.as_bytes(),
-            None => from <= key.as_bytes(),
-        };
-        if !ascends {
-            return Err(Fault::Damaged(format!("row {key:?} is out of order")));
-        }
-        last = Some(key);
-        rows += 1;
-        bytes += stored.len();
-        out.push(Row { key, stored });
+/// An open scan. It keeps its read transaction, so only a store without flushes may keep it between calls.
+pub(super) struct Scan(Peekable<OwnedRange<&'static [u8], &'static [u8]>>);
+
+impl Scan {
+    fn begin(database: &Database, from: &[u8]) -> Result<Self, Fault> {
+        let table = panics::lookup(|| open_rows(database))?;
+        panics::lookup(|| reading_rows(|| Ok(Self(table.range_owned(from..)?.peekable()))))
     }
-    Ok(false)
+
+    /// Reads on as [`scan`] does. No row may precede `from`.
+    fn read(
+        &mut self,
+        from: &[u8],
+        bounds: ScanBounds,
+        out: &mut Vec<Row>,
+        on_damage: impl OnDamage,
+    ) -> Result<bool, Fault> {
+        panics::lookup(|| reading_rows(|| self.read_pairs(from, bounds, out, on_damage)))
+    }
+
+    fn read_pairs(
+        &mut self,
+        from: &[u8],
+        bounds: ScanBounds,
+        out: &mut Vec<Row>,
+        mut on_damage: impl OnDamage,
+    ) -> Result<bool, Fault> {
+        let mut rows = 0;
+        let mut bytes = 0;
+        let mut last: Option<RowKey> = None;
+        while rows < bounds.rows_max && bytes < bounds.bytes_max {
+            let Some((key, raw)) = self.0.next().transpose()? else { return Ok(false) };
+            let key = row_key(key.value())?;
+            let stored = match stored(&key, raw.value()) {
+                Ok(stored) => stored,
+                Err(fault) => {
+                    on_damage(&key, raw.value(), fault)?;
+                    continue;
+                }
+            };
+            let ascends = match &last {
+                Some(last) => last.as_bytes() < key.as_bytes(),
+                None => from <= key.as_bytes(),
+            };
+            if !ascends {
+                return Err(Fault::Damaged(format!("row {key:?} is out of order")));
+            }
+            last = Some(key);
+            rows += 1;
+            bytes += stored.len();
+            out.push(Row { key, stored });
+        }
+        Ok(self.0.peek().is_some())
+    }
 }
 
 /// Appends the values of the rows at `revisions` to `out`. Returns the first missing revision.

@@ -143,9 +143,7 @@ impl Rewrite {
         let stopped = store
             .shared
             .database()
-            .and_then(|database| {
-                scan(&database, &self.next, bounds, &mut rows, |_, _, fault| Err(fault))
-            })
+            .and_then(|database| scan(&database, &self.next, bounds, &mut rows))
             .map_err(|fault| self.store_failed(fault))?;
         let Some(last) = rows.last().map(|row| row.key) else {
             return Ok(RewriteProgress::CaughtUp);

@@ -5,6 +5,7 @@
 //!
 //! A round compares the records, and the rows that the store had at its beginning, with the [seal](super::seal). It reads in
 //! revision order, and needs neither a pin nor the key index: a flush subtracts the rows that it deletes ahead of the scrub.
+//! The round also [searches](super::search) for each row and record, because a walk does not read the keys of branch pages.
 //!
 //! A store that fits into the page cache would never be read from the disk. So a round can drop each slice of the file from
 //! that cache, and read it again at once.
@@ -16,9 +17,11 @@ use parking_lot::Mutex;
 use redb::{Database, ReadableDatabase as _};
 
 use super::error::Fault;
+use super::leaf::reading_rows;
 use super::peek::Overlay;
 use super::reader::scan;
 use super::seal::{RowSum, Unscrubbed};
+use super::search::check_found;
 use super::tables::{self, Header};
 use super::{StateStore, panics};
 use crate::logic::mvcc::{Revision, RowKey, RowsError, ScanBounds};
@@ -107,19 +110,21 @@ impl StateStore {
         if seal.unscrubbed.is_none() {
             tables::check_names(&database.begin_read()?)?;
             seal.records.check(tables::visit_tables(&database.begin_read()?, &mut drop)?)?;
+            tables::check_records_found(&database.begin_read()?)?;
         }
 
         let all = Unscrubbed { next: Revision::default(), last_main: *revision, rows: seal.rows };
         let rest = seal.unscrubbed.get_or_insert(all);
         let refreshed_before = self.scrubbed_slices.bytes();
+        let table = panics::lookup(|| tables::open_rows(database))?;
         let mut row_bytes = 0;
         loop {
             let mut rows = Vec::new();
             let from = RowKey::new(rest.next, false);
-            let has_more =
-                scan(database, from.as_bytes(), BATCH, &mut rows, |_, _, fault| Err(fault))?;
+            let has_more = scan(database, from.as_bytes(), BATCH, &mut rows)?;
             let of_round = rows.partition_point(|row| row.key.revision().main <= rest.last_main);
             for row in &rows[..of_round] {
+                panics::lookup(|| reading_rows(|| check_found(&table, row.key.as_bytes())))?;
                 rest.rows.subtract(&row.key);
                 rest.next = row.key.revision().next();
                 row_bytes += row.cost_bytes();

@@ -21,6 +21,7 @@ use super::error::{Fault, Refusal};
 use super::panics;
 use super::runs::{Skipped, runs, worth_a_walk};
 use super::seal::{self, RecordSums, Seal};
+use super::search::{check_found, check_path};
 use crate::logic::mvcc::{Row, RowKey, stable_hash};
 use crate::logic::state_machine::{Table, TableRow};
 
@@ -319,23 +320,15 @@ pub(super) fn delete_rows(
     Ok(cost_bytes)
 }
 
-/// Fails if the way to `key` is a cycle of corrupt pages. redb's lookup notices that, but a change overflows the stack.
-fn check_path<K: redb::Key + 'static, V: redb::Value + 'static>(
-    table: &redb::Table<'_, K, V>,
-    key: K::SelfType<'_>,
-) -> Result<(), Fault> {
-    Ok(table.get(key).map(drop)?)
-}
-
-/// Deletes rows of `run` until searches are cheaper, and leaves the later keys in `run`. Returns the freed disk space.
+/// Deletes rows of `run` until searches are cheaper. Returns the freed disk space.
 ///
-/// redb deletes exactly the rows that its iterator has returned, in ascending order. So no key is forgotten.
+/// Each key from the first undeleted one on stays in `run`, because only [`check_path`] proves that a row is absent.
 fn delete_in_a_walk(
     table: &mut redb::Table<'_, &'static [u8], &'static [u8]>,
     run: &mut &[RowKey],
     seal: &mut Seal,
 ) -> Result<u64, Fault> {
-    let keys = std::mem::take(run);
+    let keys = *run;
     let (Some(first), Some(last)) = (keys.first(), keys.last()) else { return Ok(0) };
     let (mut wanted, skipped) = (keys.iter().peekable(), Skipped::default());
     let extracted = table.extract_if(first.as_bytes()..=last.as_bytes(), |found, raw| {
@@ -350,10 +343,11 @@ fn delete_in_a_walk(
     let (extracted, walked) = panics::leaking_on_panic(extracted, |extracted| {
         for (pair, deleted) in extracted.zip(1..) {
             let (key, raw) = pair?;
-            seal.subtract_row(&row_key(key.value())?);
-            cost_bytes += pair_cost_bytes(key.value().len() + raw.value().len());
+            let key = row_key(key.value())?;
+            seal.subtract_row(&key);
+            cost_bytes += pair_cost_bytes(key.as_bytes().len() + raw.value().len());
+            *run = run.strip_prefix(&[key]).unwrap_or(run);
             if skipped.exceeds_searches(deleted) {
-                *run = &keys[keys.partition_point(|done| done.as_bytes() <= key.value())..];
                 break;
             }
         }
@@ -411,6 +405,17 @@ pub(super) fn visit_tables(
     Ok(sums)
 }
 
+/// Verifies that a search finds each record of the small tables.
+pub(super) fn check_records_found(transaction: &ReadTransaction) -> Result<(), Fault> {
+    for table in Table::known() {
+        let Some(opened) = open_small(transaction, table)? else { continue };
+        for pair in opened.iter()? {
+            check_found(&opened, pair?.0.value())?;
+        }
+    }
+    Ok(())
+}
+
 /// Refuses a table with an unknown name.
 ///
 /// Every release creates the tables of level 1, so a corrupt name leaves a known table missing. If no table is missing,
@@ -435,12 +440,7 @@ pub(super) fn visit_table(
     sums: &mut RecordSums,
     visit: &mut dyn FnMut(TableRow),
 ) -> Result<(), Fault> {
-    let opened = match transaction.open_table(small(table)) {
-        Ok(opened) => opened,
-        // An older version wrote the file, or there are no users.
-        Err(TableError::TableDoesNotExist(_)) => return Ok(()),
-        Err(error) => return Err(error.into()),
-    };
+    let Some(opened) = open_small(transaction, table)? else { return Ok(()) };
     let mut last: Option<Bytes> = None;
     let mut read = 0;
     for pair in opened.iter()? {
@@ -469,6 +469,15 @@ pub fn check_count(what: &str, found: u64, claimed: u64) -> Result<(), Fault> {
         return Ok(());
     }
     Err(Fault::Damaged(format!("the file claims to have {claimed} {what}, but has {found}")))
+}
+
+fn open_small(transaction: &ReadTransaction, table: Table) -> Result<Option<RowTable>, Fault> {
+    match transaction.open_table(small(table)) {
+        Ok(opened) => Ok(Some(opened)),
+        // An older version wrote the file, or there are no users.
+        Err(TableError::TableDoesNotExist(_)) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn small(table: Table) -> TableDefinition<'static, &'static [u8], &'static [u8]> {

@@ -17,6 +17,7 @@ mod cached;
 mod received_index;
 mod refusals;
 mod seals;
+mod separators;
 mod space;
 
 const PATH: &str = "member/state.redb";

@@ -49,6 +49,15 @@ impl Salvaged {
     pub fn lost_rows(&self) -> BTreeMap<Revision, Option<Bytes>> {
         self.rows.lost()
     }
+
+    /// Adds the losses that only the writing of the backup has met. Call this after the last write.
+    pub(crate) fn add_late_losses(&mut self) {
+        for loss in self.rows.lost_pages() {
+            if !self.losses.contains(&loss) {
+                self.losses.push(loss);
+            }
+        }
+    }
 }
 
 /// Opens the data directory of a stopped member.
