@@ -20,8 +20,14 @@ const SEEDS_FOR_COVERAGE: u64 = 1000;
 const EXCUSED_PERCENT_MAX: u64 = 5;
 /// The seeds that a second panic of redb may end. The process test `second_panic_of_redb_leads_to_repair` has that path.
 const ABORTED_PERCENT_MAX: u64 = 2;
+/// A seed of the sweep has hundreds of independent runs, of which such a panic ends about 4 in 10,000.
+const SWEEP_ABORTS_PER_10_000_MAX: u64 = 15;
+/// The further aborts that a small batch may have by chance.
+const SWEEP_ABORTS_SPARE: u64 = 5;
 /// A seed takes seconds, but CI runs an unoptimized build at the lowest priority.
 const SEED_TIME_MAX: Duration = Duration::from_secs(20 * 60);
+
+const SWEEP_OPTION: &str = " --sweep";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -127,7 +133,7 @@ impl Simulation {
             _ if arguments.slow_disks => (cluster::slow_disks::SCENARIO, " --slow-disks"),
             _ if arguments.damage => (cluster::repairs::SCENARIO, " --damage"),
             _ if arguments.mixed => (cluster::mixed::SCENARIO, " --mixed"),
-            _ if arguments.sweep => (sweep::SCENARIO, " --sweep"),
+            _ if arguments.sweep => (sweep::SCENARIO, SWEEP_OPTION),
             [1] => (single_member::SCENARIO, ""),
             _ => (cluster::SCENARIO, ""),
         };
@@ -254,7 +260,7 @@ impl Simulation {
     fn print_failures(&self, summary: &Summary) -> bool {
         if !summary.aborted.is_empty() {
             println!(
-                "redb panicked twice in these seeds, which do not count as passed: {:?}",
+                "redb panicked twice in runs of these seeds, which remain unchecked: {:?}",
                 summary.aborted
             );
         }
@@ -265,10 +271,16 @@ impl Simulation {
             println!("{}\n{}", failure.text, failure.trace);
             println!("replay it with: simulate --members {size}{option} --seed {seed} --trace");
         }
+        summary.failures.is_empty() && self.has_few_aborts(summary)
+    }
+
+    fn has_few_aborts(&self, summary: &Summary) -> bool {
+        if self.option == SWEEP_OPTION {
+            let Damages { pages: runs, aborts, .. } = summary.damages;
+            return aborts <= SWEEP_ABORTS_SPARE + SWEEP_ABORTS_PER_10_000_MAX * runs / 10_000;
+        }
         let aborted = summary.aborted.len() as u64;
-        let has_few_aborts = aborted < summary.seeds
-            && 100 * aborted <= ABORTED_PERCENT_MAX * summary.seeds.max(100);
-        summary.failures.is_empty() && has_few_aborts
+        aborted < summary.seeds && 100 * aborted <= ABORTED_PERCENT_MAX * summary.seeds.max(100)
     }
 }
 
