@@ -217,7 +217,9 @@ impl Task {
                 self.repeat(WATCHED_PUT_PERIOD, END, put_and_wait).await;
             }
             Role::SlowWatcher => {
-                while let Ok(events) = timeout_at(self.start + END, next_events(&mut stream)).await
+                // A timeout never fires while a response is ready, and the backlog can last for minutes.
+                while self.start.elapsed() < END
+                    && let Ok(events) = timeout_at(self.start + END, next_events(&mut stream)).await
                 {
                     events?;
                     sleep(SLOW_WATCHER_PAUSE).await;
