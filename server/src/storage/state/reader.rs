@@ -186,7 +186,6 @@ impl StoreReader {
         let from = RowKey::new(from, false);
         let mut scan = match paused {
             Some(scan) => scan,
-            // No separator is below the empty key.
             None if is_from_start => Scan::begin(&database, &[]).map_err(failed)?,
             None => Scan::begin(&database, from.as_bytes()).map_err(failed)?,
         };
@@ -282,9 +281,12 @@ pub(super) fn scan(
 pub(super) struct Scan(Peekable<OwnedRange<&'static [u8], &'static [u8]>>);
 
 impl Scan {
+    /// With an empty `from`, this reads no separator.
     fn begin(database: &Database, from: &[u8]) -> Result<Self, Fault> {
         let table = panics::lookup(|| open_rows(database))?;
-        panics::lookup(|| reading_rows(|| Ok(Self(table.range_owned(from..)?.peekable()))))
+        let seek =
+            || if from.is_empty() { table.range_owned(..) } else { table.range_owned(from..) };
+        panics::lookup(|| reading_rows(|| Ok(Self(seek()?.peekable()))))
     }
 
     /// Reads on as [`scan`] does. No row may precede `from`.

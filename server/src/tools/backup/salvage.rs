@@ -57,6 +57,12 @@ impl Salvaged {
                 self.losses.push(loss);
             }
         }
+        let seems_whole = self.losses.is_empty() && self.rows.lost().is_empty();
+        if seems_whole && matches!(self.backup.matches_index(), Ok(false)) {
+            let loss =
+                "Keys may be missing or have older values: two reads of the state store differ";
+            self.losses.push(loss.to_owned());
+        }
     }
 }
 

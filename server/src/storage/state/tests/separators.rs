@@ -17,7 +17,9 @@ fn filling() -> FlushBatch {
     }
 }
 
-/// Returns filled stores, each with one separator below or above all keys. The layout is from redb's design document.
+/// Returns filled stores, each with one separator below or above all keys, or with its end beyond the page.
+///
+/// The layout is from redb's design document.
 fn corrupt_stores() -> Vec<TestFs> {
     let fs = TestFs::recording("member");
     let mut store = open(&fs).store;
@@ -35,10 +37,10 @@ fn corrupt_stores() -> Vec<TestFs> {
             // This table belongs to redb.
             continue;
         }
-        for end in page[ends_at..start].as_chunks().0 {
-            for main in [1, 99] {
+        for (end, end_at) in page[ends_at..start].as_chunks().0.iter().zip((ends_at..).step_by(4)) {
+            for (at, byte) in [(start + 7, 1), (start + 7, 99), (end_at + 2, 16)] {
                 let mut file = intact.clone();
-                file[number * 4096 + start + 7] = main;
+                file[number * 4096 + at] = byte;
                 let fs = TestFs::recording("member");
                 fs.put(Path::new(PATH), &file);
                 stores.push(fs);
@@ -46,7 +48,7 @@ fn corrupt_stores() -> Vec<TestFs> {
             start = u32::from_le_bytes(*end) as usize;
         }
     }
-    assert!(stores.len() >= 16, "each table has at least five leaves");
+    assert!(stores.len() >= 24, "each table has at least five leaves");
     stores
 }
 
