@@ -92,6 +92,8 @@ fn readable_records(
 }
 
 /// The rows of a damaged store. Scans leave out the rows that cannot be read, and remember them.
+///
+/// An unfinished scan keeps its read transaction. Drop this value before further flushes, or they cannot reuse freed pages.
 pub struct ReadableRows {
     /// The previous scan, and the revision at which it continues.
     paused: Mutex<Option<(Revision, Scan)>>,

@@ -6,6 +6,7 @@
 //! A round compares the records, and the rows that the store had at its beginning, with the [seal](super::seal). It reads in
 //! revision order, and needs neither a pin nor the key index: a flush subtracts the rows that it deletes ahead of the scrub.
 //! The round also [searches](super::search) for each row and record, because a walk does not read the keys of branch pages.
+//! At its end, it compares redb's number of rows, because a rewrite and a start without an index file refuse a wrong number.
 //!
 //! A store that fits into the page cache would never be read from the disk. So a round can drop each slice of the file from
 //! that cache, and read it again at once.
@@ -14,7 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use redb::{Database, ReadableDatabase as _};
+use redb::{Database, ReadableDatabase as _, ReadableTableMetadata as _};
 
 use super::error::Fault;
 use super::leaf::reading_rows;
@@ -111,9 +112,16 @@ impl StateStore {
             tables::check_names(&database.begin_read()?)?;
             seal.records.check(tables::visit_tables(&database.begin_read()?, &mut drop)?)?;
             tables::check_records_found(&database.begin_read()?)?;
+            // A flush refuses rows beyond its revision. The round would take such a row for that of a later flush.
+            panics::lookup(|| tables::check_newest(database, *revision))?;
         }
 
-        let all = Unscrubbed { next: Revision::default(), last_main: *revision, rows: seal.rows };
+        let all = Unscrubbed {
+            next: Revision::default(),
+            last_main: *revision,
+            rows: seal.rows,
+            other_count: 0,
+        };
         let rest = seal.unscrubbed.get_or_insert(all);
         let refreshed_before = self.scrubbed_slices.bytes();
         let table = panics::lookup(|| tables::open_rows(database))?;
@@ -126,11 +134,15 @@ impl StateStore {
             for row in &rows[..of_round] {
                 panics::lookup(|| reading_rows(|| check_found(&table, row.key.as_bytes())))?;
                 rest.rows.subtract(&row.key);
+                rest.other_count = rest.other_count.wrapping_add(1);
                 rest.next = row.key.revision().next();
                 row_bytes += row.cost_bytes();
             }
             if !has_more || of_round < rows.len() {
-                return rest.rows.check(RowSum::default()).map(|()| true);
+                rest.rows.check(RowSum::default())?;
+                // No row is left to read, and each flush has counted its changes of the other rows. So the count is exact.
+                tables::check_count("rows", rest.other_count, table.len()?)?;
+                return Ok(true);
             }
             if !goes_on(row_bytes + self.scrubbed_slices.bytes() - refreshed_before) {
                 return Ok(false);

@@ -118,6 +118,8 @@ pub(super) struct Unscrubbed {
     /// The revision of the store when the scrub began.
     pub(super) last_main: i64,
     pub(super) rows: RowSum,
+    /// The number of the store's other rows: the scrub has read them, or they are newer than its round.
+    pub(super) other_count: u64,
 }
 
 /// The default is the seal of an empty store.
@@ -138,23 +140,23 @@ impl Seal {
     }
 
     pub(super) fn add_row(&mut self, key: &RowKey) {
-        self.change_rows(key.revision(), key.summand());
+        self.change_rows(key.revision(), key.summand(), 1);
     }
 
     pub(super) fn subtract_row(&mut self, key: &RowKey) {
-        self.change_rows(key.revision(), key.summand().wrapping_neg());
+        self.change_rows(key.revision(), key.summand().wrapping_neg(), -1);
     }
 
-    fn change_rows(&mut self, at: Revision, difference: u64) {
+    fn change_rows(&mut self, at: Revision, difference: u64, count_difference: i64) {
         self.rows.change(difference);
         for after in self.after_files.iter_mut().filter(|after| after.revision < at.main) {
             after.rows.change(difference);
         }
-        if let Some(unscrubbed) = &mut self.unscrubbed
-            && unscrubbed.next <= at
-            && at.main <= unscrubbed.last_main
-        {
+        let Some(unscrubbed) = &mut self.unscrubbed else { return };
+        if unscrubbed.next <= at && at.main <= unscrubbed.last_main {
             unscrubbed.rows.change(difference);
+        } else {
+            unscrubbed.other_count = unscrubbed.other_count.wrapping_add_signed(count_difference);
         }
     }
 

@@ -61,6 +61,45 @@ fn scrub_ends_beside_flushes_and_rewrites() {
 }
 
 #[test]
+fn scrub_finds_wrong_row_count() {
+    const COUNT: u64 = 333;
+    let fs = TestFs::recording("member");
+    let mut store = open(&fs).store;
+    let rows = (2..).take(COUNT as usize).map(|main| row(main, 0)).collect();
+    store.flush(FlushBatch { rows, revision: 1000, ..batch(1) }).unwrap();
+    store.close().unwrap();
+    let intact = fs.bytes(Path::new(PATH));
+    let page_of = |at: usize| &intact[at / 4096 * 4096..][..4096];
+    let is_count = |at: &usize| {
+        intact[*at..].starts_with(&COUNT.to_le_bytes())
+            && page_of(*at).windows(9).any(|name| name == b"revisions")
+    };
+    let positions = Vec::from_iter((0..intact.len()).filter(is_count));
+
+    for claimed in [0, COUNT - 1, COUNT + 2, u64::MAX] {
+        let mut file = intact.clone();
+        positions.iter().for_each(|at| file[*at..][..8].copy_from_slice(&claimed.to_le_bytes()));
+        fs.put(Path::new(PATH), &file);
+        let error = open(&fs).store.scrub(Reading::Cached, &mut |_| true).unwrap_err();
+        assert!(error.is_damage());
+        assert!(error.to_string().contains(&format!("{claimed} rows, but has {COUNT}")), "{error}");
+    }
+}
+
+#[test]
+fn scrub_finds_row_beyond_the_header() {
+    let fs = TestFs::recording("member");
+    let mut store = open(&fs).store;
+    store.flush(batch(1)).unwrap();
+    let transaction =
+        tables::begin(&store.shared.database().unwrap(), redb::Durability::Immediate).unwrap();
+    assert!(tables::append_rows(&transaction, &[row(99, 0)], &mut Default::default()).is_ok());
+    transaction.commit().unwrap();
+    let error = store.scrub(Reading::Cached, &mut |_| true).unwrap_err();
+    assert!(error.is_damage() && error.to_string().contains("has revision 99"), "{error}");
+}
+
+#[test]
 fn salvage_loses_only_the_zeroed_leaves() {
     let fs = TestFs::recording("member");
     let mut store = open(&fs).store;
