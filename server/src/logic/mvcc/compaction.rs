@@ -146,6 +146,12 @@ impl Compaction {
         self.runnable_revision(oldest_pin).is_some()
     }
 
+    /// Returns whether `revision` is the compaction that began last, or one that [`Self::runnable_revision`] may yet choose.
+    pub(super) fn may_run_at(&self, revision: i64) -> bool {
+        let known = [self.scheduled, self.in_flush.0, self.in_store.0, self.begun()];
+        known.contains(&revision) || self.previous.contains(&revision)
+    }
+
     /// Returns the compaction that has begun, or else the newest stored one that the pins allow.
     fn runnable_revision(&self, oldest_pin: Option<i64>) -> Option<i64> {
         let is_allowed = |revision: &i64| oldest_pin.is_none_or(|pin| pin >= *revision);

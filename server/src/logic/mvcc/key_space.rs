@@ -181,6 +181,11 @@ impl KeySpace {
         self.compaction.begun()
     }
 
+    /// Returns whether one of the compactions so far may delete rows of `revision`, although a reader has pinned it.
+    pub(crate) fn may_compact_at(&self, revision: i64) -> bool {
+        self.compaction.may_run_at(revision)
+    }
+
     /// Returns the lowest revision that a reader with a pin at `pinned` can read now, even if that pin has expired.
     pub(super) fn readable_from(&self, pinned: i64) -> i64 {
         self.compact_revision().min(pinned).max(self.begun_compaction())

@@ -10,7 +10,7 @@
 //! The pull that hands out a [`LargeRevision`] moves the cursor of the watcher beyond it. So the stream must send all of it
 //! before it pulls again.
 //!
-//! A watcher may begin at the compact revision, whose compaction no pin stops. That compaction deletes a row if the same
+//! A watcher may begin or lag exactly at a compaction, which then no pin stops. That compaction deletes a row if the same
 //! transaction has changed its key again. Both passes leave such rows out, so that they agree.
 
 use std::sync::Arc;
@@ -47,6 +47,10 @@ pub struct LargeRevision {
     /// The rows that are not sent yet.
     unsent: RowSpan,
     phase: Phase,
+    /// Whether a compaction at this very revision may run. The pin does not tell, since it also serves other watchers.
+    ///
+    /// The first step decides for both passes. A compaction that is scheduled later is above the pin, and waits.
+    meets_compaction: Option<bool>,
     pub(crate) delivery: Delivery,
 }
 
@@ -87,6 +91,7 @@ impl LargeRevision {
             head: responses.head,
             unsent: span,
             phase: Phase::Count { next: span.first, bytes: 0 },
+            meets_compaction: None,
             delivery: Delivery { range: range.clone(), events: 0, bytes: 0 },
         }));
     }
@@ -110,6 +115,8 @@ impl LargeRevision {
             return Ok(Piece::End);
         }
         let pin = renewed.ok_or(ReadError::Compacted)?;
+        let main = self.main();
+        self.meets_compaction.get_or_insert_with(|| view.read().may_compact_at(main));
         match self.phase {
             Phase::Count { next, bytes } => {
                 let events = self.read(next..self.unsent.last.next(), view, pin, rows)?;
@@ -180,7 +187,9 @@ impl LargeRevision {
     ) -> Result<Events, ReadError> {
         let mut batch =
             view.rows_within(within.start, read_bounds(view, PIECE_BYTES / 2), pin, rows)?;
-        view.remove_compacted(&mut batch.rows, pin)?;
+        if self.meets_compaction == Some(true) {
+            view.remove_compacted(&mut batch.rows, pin)?;
+        }
         let mut next = batch.next.map_or(within.end, |next| next.min(within.end));
         let mut events = Vec::new();
         let mut changes = Vec::new();

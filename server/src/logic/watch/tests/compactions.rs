@@ -29,6 +29,21 @@ impl WatchTest {
         self.step(Step::Evict(u8::MAX));
     }
 
+    /// Puts 30 keys. Revision 3 then deletes them, and puts ten of them again.
+    fn write_replacement(&mut self) {
+        let put = |n: usize| {
+            let key = format!("k{n:03}").into();
+            Op::Put(Put { key, value: Some("v".into()), lease: Some(0), prev_kv: false })
+        };
+        let delete = Op::DeleteRange(DeleteRange { keys: KeyRange::all(), prev_kv: false });
+        let replace = [delete].into_iter().chain((20..30).map(put));
+        for success in [(0..30).map(put).collect(), replace.collect()] {
+            let txn = Txn { compares: Vec::new(), success, failure: Vec::new() };
+            self.view.write().txn(&txn, &|_| true, &self.store).unwrap().unwrap();
+        }
+        self.current = 3;
+    }
+
     fn is_compaction_finished(&mut self) -> bool {
         self.run_compaction();
         self.view.finished_compaction() == self.view.compact_revision()
@@ -122,20 +137,10 @@ fn hub_without_watchers_delays_no_compaction() {
 
 #[test]
 fn compaction_between_both_passes_changes_no_event() {
-    for steps_before in 0..12 {
+    for (steps_before, has_successor) in (0..12).flat_map(|steps| [(steps, false), (steps, true)]) {
         let mut test = WatchTest::new();
         test.step(Step::OpenForLarge);
-        let put = |n: usize| {
-            let key = format!("k{n:03}").into();
-            Op::Put(Put { key, value: Some("v".into()), lease: Some(0), prev_kv: false })
-        };
-        let delete = Op::DeleteRange(DeleteRange { keys: KeyRange::all(), prev_kv: false });
-        let replace = [delete].into_iter().chain((20..30).map(put));
-        for success in [(0..30).map(put).collect(), replace.collect()] {
-            let txn = Txn { compares: Vec::new(), success, failure: Vec::new() };
-            test.view.write().txn(&txn, &|_| true, &test.store).unwrap().unwrap();
-        }
-        test.current = 3;
+        test.write_replacement();
         test.view.write().compact(3).unwrap();
         test.flush();
         test.step(Step::Evict(u8::MAX));
@@ -144,9 +149,39 @@ fn compaction_between_both_passes_changes_no_event() {
         while test.clients[0].large.is_none() {
             assert!(test.pull(0));
         }
+        if has_successor {
+            // The pin delays this compaction, so the first one runs instead.
+            test.write(&[(0, false)]);
+            test.view.write().compact(4).unwrap();
+            test.flush();
+        }
         (0..steps_before).for_each(|_| assert!(test.pull(0)));
-        assert!(test.is_compaction_finished());
+        test.run_compaction();
+        assert_eq!(test.view.finished_compaction(), 3);
+        test.advance();
         test.pull_all();
-        assert_eq!(test.mains(WATCHER), [3; 30]);
+        let expected = [3; 30].into_iter().chain(has_successor.then_some(4));
+        assert_eq!(test.mains(WATCHER), Vec::from_iter(expected));
     }
+}
+
+#[test]
+fn pin_of_neighbor_hides_no_replaced_event() {
+    let mut test = WatchTest::new();
+    test.step(Step::OpenForLarge);
+    test.write_replacement();
+    test.watch(KeyRange::all(), 3);
+    test.watch(KeyRange::all(), 0);
+    test.write_backlog();
+    test.compact(test.current);
+    test.advance();
+    assert_eq!(test.view.oldest_pin(), Some(3), "only the second watcher is current");
+
+    while test.clients[0].large.as_ref().is_none_or(|(large, _)| large.main() != 3) {
+        assert!(test.pull(0));
+    }
+    while test.pull(0) {
+        test.run_compaction();
+    }
+    assert_eq!(test.mains(WATCHER).iter().filter(|main| **main == 3).count(), 40);
 }
