@@ -194,12 +194,7 @@ impl History {
                     rows.chunk_by(|row, next| row.version.main == next.version.main);
                 self.mismatch = revisions.find_map(|rows| self.applied(rows));
             }
-            Event::Watch { watcher, notice } => {
-                let requests = &self.requests;
-                let is_compaction =
-                    |revision| requests.values().any(|it| it.may_compact_at(revision));
-                self.watches.record(*watcher, notice, is_compaction);
-            }
+            Event::Watch { watcher, notice } => self.watches.record(*watcher, notice),
         }
     }
 
@@ -330,6 +325,11 @@ impl History {
             }
         }
         last
+    }
+
+    /// Returns whether a member may have compacted at exactly this revision.
+    pub(crate) fn may_be_compacted_at(&self, revision: i64) -> bool {
+        self.requests.values().any(|record| record.may_compact_at(revision))
     }
 
     /// Returns the newest compaction that a member may have executed, -1 without one.

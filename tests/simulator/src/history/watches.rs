@@ -54,6 +54,8 @@ pub enum Notice {
     /// The window evicted rows up to this revision before the hub read them, so the hub does not know
     /// which watchers they concern.
     HubLagged { revision: i64 },
+    /// The member has this compact revision, and owes the watcher no pin: the watcher is new or slow, or the store is full.
+    Unprotected { compact_revision: i64 },
     /// The client has cancelled the watcher.
     Cancelled,
 }
@@ -69,8 +71,8 @@ pub struct ReceivedNotice {
     /// events since, or if the hub lagged since. A watcher of future revisions has everything from the
     /// beginning.
     pub idle_since: Option<i64>,
-    /// The first revision of the watcher, if a compaction at that very revision preceded its creation. Otherwise -1.
-    pub compacted_start: i64,
+    /// The compactions up to this revision need not have waited for the watcher.
+    pub unprotected_upto: i64,
     pub notice: Notice,
 }
 
@@ -88,7 +90,7 @@ struct WatcherRecord {
     spec: WatchSpec,
     complete_upto: i64,
     idle_since: Option<i64>,
-    compacted_start: i64,
+    unprotected_upto: i64,
 }
 
 impl WatchHistory {
@@ -102,25 +104,18 @@ impl WatchHistory {
         self.received.as_ref()
     }
 
-    /// Records a notice. `is_compaction` returns whether a member may have compacted at a revision by now.
-    pub(super) fn record(
-        &mut self,
-        watcher: WatcherId,
-        notice: &Notice,
-        is_compaction: impl Fn(i64) -> bool,
-    ) {
+    pub(super) fn record(&mut self, watcher: WatcherId, notice: &Notice) {
         self.newest_revision = self.newest_revision.max(notice.revision());
         if let Notice::HubLagged { revision } = notice {
             self.hub_lagged_upto = self.hub_lagged_upto.max(*revision);
         }
-        if let Notice::Created { spec, from, .. } = notice {
-            let record = self.records.entry(watcher).or_insert_with(|| WatcherRecord {
+        if let Notice::Created { spec, .. } = notice {
+            self.records.entry(watcher).or_insert_with(|| WatcherRecord {
                 spec: spec.clone(),
                 complete_upto: 0,
                 idle_since: None,
-                compacted_start: -1,
+                unprotected_upto: -1,
             });
-            record.compacted_start = if is_compaction(*from) { *from } else { -1 };
         }
         let Some(record) = self.records.get_mut(&watcher) else { return };
         self.received = Some(record.receive(watcher, notice.clone(), self.hub_lagged_upto));
@@ -147,6 +142,7 @@ impl WatcherRecord {
         match &notice {
             Notice::Created { from, header_revision, .. } => {
                 self.complete_upto = from - 1;
+                self.unprotected_upto = -1;
                 self.idle_since = (from > header_revision).then_some(header_revision - 1);
             }
             Notice::Events { header_revision, .. } => {
@@ -157,6 +153,7 @@ impl WatcherRecord {
                 self.complete_upto = self.complete_upto.max(*revision);
                 self.idle_since = Some(*revision);
             }
+            Notice::Unprotected { compact_revision } => self.unprotected_upto = *compact_revision,
             Notice::Compacted { .. } | Notice::HubLagged { .. } | Notice::Cancelled => {}
         }
         ReceivedNotice {
@@ -164,7 +161,7 @@ impl WatcherRecord {
             spec: self.spec.clone(),
             complete_upto,
             idle_since,
-            compacted_start: self.compacted_start,
+            unprotected_upto: self.unprotected_upto,
             notice,
         }
     }
@@ -181,7 +178,7 @@ impl Notice {
             Self::Events { header_revision, events, .. } => {
                 events.last().map_or(0, revision_of).max(*header_revision)
             }
-            Self::HubLagged { .. } | Self::Cancelled => 0,
+            Self::HubLagged { .. } | Self::Unprotected { .. } | Self::Cancelled => 0,
         }
     }
 }

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use quorate_proto::mvccpb;
 
-use crate::history::watches::{Notice, ReceivedNotice, WatchSpec, revision_of};
+use crate::history::watches::{Notice, ReceivedNotice, revision_of};
 use crate::history::{Event, History};
 
 /// A watch shows only what a member has applied, and so never a write that can still be lost.
@@ -18,23 +18,17 @@ pub(super) fn watched_is_applied(_: &Event<'_>, history: &History) -> Result<(),
 
 /// A watcher gets each change of its keys from its start on: once, in order, without gaps, and all changes
 /// of a revision together. This holds across restarts of the member.
-///
-/// In a compacted revision, a change may be missing if a later change of the same key and revision replaced
-/// it. The compaction keeps only the last row of each key, whatever the watcher filters out. It deletes the other rows in
-/// steps, so any of them may still be there.
 pub(super) fn events_equal_history(_: &Event<'_>, history: &History) -> Result<(), String> {
     let Some(received) = history.watches().received() else { return Ok(()) };
-    let Notice::Events { events, compact_revision, .. } = &received.notice else { return Ok(()) };
+    let Notice::Events { events, .. } = &received.notice else { return Ok(()) };
     let Some(last) = events.last().map(revision_of) else { return Ok(()) };
     let ReceivedNotice { watcher, spec, complete_upto, .. } = received;
     let expected = spec.expected_events(history.model(), *complete_upto, last);
-    // No pin protects a watcher from a compaction before its creation.
-    let compacted = received.compacted_start.max(*compact_revision);
-    let required = || surviving(spec, history, *complete_upto + 1..=last, compacted);
+    let required = || required_events(received, *complete_upto + 1..=last, history);
     // Two tombstones of one key are equal, so only the last sent change of a key stands for the required one.
     let is_complete = || {
         events.len() == expected.len()
-            || is_subsequence(&required(), &without_replaced(events, compacted))
+            || is_subsequence(&required(), &without_optional(events, received, history))
     };
     if !is_subsequence(events, &expected) || !is_complete() {
         let (sent, expected) = (describe(events), describe(&expected));
@@ -53,28 +47,36 @@ fn is_subsequence(part: &[mvccpb::Event], whole: &[mvccpb::Event]) -> bool {
         .all(|event| rest.any(|other| (event.r#type, &event.kv) == (other.r#type, &other.kv)))
 }
 
-/// Returns the events of `revisions` for a watcher, without those that the compaction at `compacted` deletes.
-fn surviving(
-    spec: &WatchSpec,
-    history: &History,
+/// Returns the events of `revisions` that a watcher must get.
+fn required_events(
+    received: &ReceivedNotice,
     revisions: RangeInclusive<i64>,
-    compacted: i64,
+    history: &History,
 ) -> Vec<mvccpb::Event> {
-    let events =
-        Vec::from_iter(spec.changes(history.model(), revisions.start() - 1, *revisions.end()));
-    without_replaced(&events, compacted).into_iter().filter(|event| spec.wants(event)).collect()
+    let changes = received.spec.changes(history.model(), revisions.start() - 1, *revisions.end());
+    let mut events = without_optional(&Vec::from_iter(changes), received, history);
+    events.retain(|event| received.spec.wants(event));
+    events
 }
 
-/// Returns the events without those up to `compacted` that a later event of the same revision and key
-/// replaces.
-fn without_replaced(events: &[mvccpb::Event], compacted: i64) -> Vec<mvccpb::Event> {
+/// Removes the events that a watcher may miss. All invariants have only this exception.
+///
+/// As in etcd, a compaction keeps one row of each key at its own revision, and cancels no watcher that continues there.
+/// It deletes the replaced rows in steps, so an unprotected watcher may get any of them.
+fn without_optional(
+    events: &[mvccpb::Event],
+    received: &ReceivedNotice,
+    history: &History,
+) -> Vec<mvccpb::Event> {
     let name =
         |event: &mvccpb::Event| (revision_of(event), event.kv.clone().unwrap_or_default().key);
-    let is_kept = |(at, event): &(usize, &mvccpb::Event)| {
-        revision_of(event) > compacted
-            || !events[at + 1..].iter().any(|later| name(later) == name(event))
+    let is_optional = |at: usize, event: &mvccpb::Event| {
+        revision_of(event) <= received.unprotected_upto
+            && events[at + 1..].iter().any(|later| name(later) == name(event))
+            && history.may_be_compacted_at(revision_of(event))
     };
-    events.iter().enumerate().filter(is_kept).map(|(_, event)| event.clone()).collect()
+    let required = events.iter().enumerate().filter(|(at, event)| !is_optional(*at, event));
+    required.map(|(_, event)| event.clone()).collect()
 }
 
 fn describe(events: &[mvccpb::Event]) -> String {
@@ -129,9 +131,7 @@ fn has_everything(
     revision: i64,
     history: &History,
 ) -> Result<(), String> {
-    // A watcher may begin at the revision of a compaction, which has deleted the replaced rows there.
-    let expected =
-        surviving(&received.spec, history, complete_upto + 1..=revision, received.compacted_start);
+    let expected = required_events(received, complete_upto + 1..=revision, history);
     match expected.first().map(revision_of) {
         Some(missing) => Err(format!(
             "watcher {} got {:?} without the events of revision {missing}",
@@ -203,6 +203,7 @@ mod tests {
     use super::super::tests::{broken, checker_after, execute, put, txn};
     use super::super::{Checker, Violation};
     use super::*;
+    use crate::history::watches::WatchSpec;
     use crate::model::Request;
 
     const WATCHER: u64 = 7;
@@ -281,22 +282,43 @@ mod tests {
     }
 
     #[test]
-    fn only_later_watcher_may_miss_replaced_delete() {
-        let Request::Txn(mut replacement) = txn(&[("a", "2")]) else { unreachable!() };
-        let delete = DeleteRangeRequest { key: "a".into(), range_end: "\0".into(), prev_kv: false };
-        replacement.success.insert(0, RequestOp { request: Some(Op::RequestDeleteRange(delete)) });
-        let compaction = Request::Compact(CompactionRequest { revision: 3, physical: false });
-        let spec = WatchSpec { key: "a".into(), no_put: true, ..WatchSpec::default() };
-        let created = Notice::Created { spec, from: 3, header_revision: 3 };
-        for is_later in [false, true] {
-            let mut checker = checker_after(&[&put("a", "1"), &Request::Txn(replacement.clone())]);
-            let mut model = checker.history().model().clone();
-            observe(&mut checker, created.clone()).unwrap();
-            execute(&mut checker, &mut model, 99, &compaction).unwrap();
-            if is_later {
-                observe(&mut checker, created.clone()).unwrap();
+    fn only_unprotected_watcher_may_miss_replaced_delete() {
+        // Revision 3 deletes `a`, and puts a key.
+        for (put_key, compacted, unprotected_upto, may_miss) in [
+            ("a", 3, 3, true),
+            ("a", 3, 4, true),
+            ("a", 3, 2, false),
+            ("a", 2, 2, false),
+            ("a", 4, 4, false),
+            ("b", 3, 3, false),
+        ] {
+            let Request::Txn(mut change) = txn(&[(put_key, "2")]) else { unreachable!() };
+            let delete =
+                DeleteRangeRequest { key: "a".into(), range_end: "\0".into(), prev_kv: false };
+            change.success.insert(0, RequestOp { request: Some(Op::RequestDeleteRange(delete)) });
+            let requests = [&put("a", "1"), &Request::Txn(change), &put("a", "3")];
+            let compaction = CompactionRequest { revision: compacted, physical: false };
+            for no_put in [false, true] {
+                let mut checker = checker_after(&requests);
+                let mut model = checker.history().model().clone();
+                let spec = WatchSpec { key: "a".into(), no_put, ..WatchSpec::default() };
+                let mut events = spec.expected_events(&model, 1, 4);
+                events.retain(|event| event.r#type == 0);
+                observe(&mut checker, Notice::Created { spec, from: 2, header_revision: 4 })
+                    .unwrap();
+                execute(&mut checker, &mut model, 99, &Request::Compact(compaction)).unwrap();
+                observe(&mut checker, Notice::Unprotected { compact_revision: unprotected_upto })
+                    .unwrap();
+
+                let notice = match no_put {
+                    true => Notice::Progress { revision: 4 },
+                    false => {
+                        Notice::Events { header_revision: 4, events, compact_revision: compacted }
+                    }
+                };
+                let case = (put_key, compacted, unprotected_upto, no_put);
+                assert_eq!(observe(&mut checker, notice).is_ok(), may_miss, "{case:?}");
             }
-            assert_eq!(observe(&mut checker, Notice::Progress { revision: 3 }).is_ok(), is_later);
         }
     }
 
@@ -335,18 +357,5 @@ mod tests {
     fn finds_watched_revision_that_no_member_has_applied() {
         let ahead = Notice::Progress { revision: 6 };
         assert_eq!(broken_by_last(&[ahead]), "watches show applied revisions");
-    }
-
-    #[test]
-    fn only_replaced_events_may_be_compacted() {
-        let event = |r#type, key: &'static str, mod_revision| mvccpb::Event {
-            r#type,
-            kv: Some(mvccpb::KeyValue { key: key.into(), mod_revision, ..Default::default() }),
-            prev_kv: None,
-        };
-        let all = [event(1, "a", 4), event(0, "b", 4), event(0, "a", 4), event(0, "a", 5)];
-        assert_eq!(without_replaced(&all, 3), all);
-        assert_eq!(without_replaced(&all, 4), all[1..]);
-        assert_eq!(without_replaced(&all, 9), all[1..], "each revision keeps its last event");
     }
 }

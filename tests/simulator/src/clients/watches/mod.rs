@@ -172,6 +172,7 @@ impl WatchClients {
             is_created: false,
             fragments: Vec::new(),
             current_ms: None,
+            unprotected_upto: -1,
             ..watcher
         }));
     }
@@ -279,7 +280,9 @@ impl WatchClients {
     /// Polls a stream as the service does: takes a step of its large revision or its scan, or pulls responses.
     fn poll(&mut self, at: usize, member: &RunningMember) -> Result<(), WatchError> {
         let (hub, view) = (hub(member), member.handle.view());
+        let state = self.member_state(member);
         let stream = &mut self.streams[at];
+        stream.note_unprotected(state, &mut self.notices);
         if let Some((large, bytes)) = stream.large.take() {
             return self.poll_large(at, large, bytes, member);
         }
@@ -480,6 +483,7 @@ impl WatchClients {
             next: start,
             fragments: Vec::new(),
             current_ms: None,
+            unprotected_upto: -1,
         }
     }
 

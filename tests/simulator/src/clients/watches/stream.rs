@@ -63,6 +63,8 @@ pub(super) struct Watcher {
     pub(super) fragments: Vec<mvccpb::Event>,
     /// The time at which the stream was last idle with this watcher.
     pub(super) current_ms: Option<u64>,
+    /// The compact revision of the last [`Notice::Unprotected`] on this stream, or -1.
+    pub(super) unprotected_upto: i64,
 }
 
 impl Stream {
@@ -72,6 +74,21 @@ impl Stream {
 
     pub(super) fn weight(&self) -> u64 {
         if self.is_ready() { self.client_weight } else { 0 }
+    }
+
+    /// Reports the compactions that watchers have met without protection. Call this before each poll.
+    pub(super) fn note_unprotected(
+        &mut self,
+        member: MemberState,
+        notices: &mut Vec<(WatcherId, Notice)>,
+    ) {
+        let compact_revision = member.revisions.compacted;
+        for watcher in self.watchers.values_mut().filter(|watcher| watcher.is_created) {
+            if !watcher.is_protected(member) && watcher.unprotected_upto < compact_revision {
+                watcher.unprotected_upto = compact_revision;
+                notices.push((watcher.name, Notice::Unprotected { compact_revision }));
+            }
+        }
     }
 
     /// Takes whole gRPC messages.
@@ -125,7 +142,10 @@ impl Stream {
             return Ok(());
         }
         if response.created {
-            return self.created(watch_id, revision, notices);
+            self.created(watch_id, revision, notices)?;
+            // The same pull may have the first events.
+            self.note_unprotected(member, notices);
+            return Ok(());
         }
         let Some(watcher) = self.watchers.get_mut(&watch_id) else {
             let is_known = self.cancelled.contains(&watch_id);
