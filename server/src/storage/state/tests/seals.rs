@@ -87,6 +87,19 @@ fn scrub_finds_wrong_row_count() {
 }
 
 #[test]
+fn scrub_finds_lost_row_despite_right_count() {
+    let fs = TestFs::recording("member");
+    let mut store = open(&fs).store;
+    store.flush(batch(1)).unwrap();
+    let transaction =
+        tables::begin(&store.shared.database().unwrap(), redb::Durability::Immediate).unwrap();
+    tables::delete_rows(&transaction, &[row(3, 0).key], &mut Default::default()).unwrap();
+    transaction.commit().unwrap();
+    let error = store.scrub(Reading::Cached, &mut |_| true).unwrap_err();
+    assert!(error.is_damage() && error.to_string().contains("rows are missing"), "{error}");
+}
+
+#[test]
 fn scrub_finds_row_beyond_the_header() {
     let fs = TestFs::recording("member");
     let mut store = open(&fs).store;
