@@ -32,6 +32,7 @@ impl Replica {
         let is_readable = |command: &Bytes| Request::decode(command.clone()).is_ok();
         let Some(message) = message.retain_forwarded(is_readable) else { return Ok(()) };
         let (from, kind) = (message.from(), message.kind());
+        let reported_commit = message.commit_index();
         match self.consensus.step(message) {
             // The commit index of a heartbeat covers only entries that this member has synced and acknowledged, and no
             // leader replaces committed entries. So neither a crash nor a late message explains their absence. With a
@@ -43,6 +44,16 @@ impl Replica {
             }
             Err(StepError::BelowCommitted { index, .. }) if kind == MessageKind::Heartbeat => {
                 return Err(Fatal::Diverged { index });
+            }
+            // A copy of a disk from before the cluster grew elects itself, and its heartbeats keep the others from an election.
+            // A leader has every entry that a member of its term has committed, and no peer can depose an only voter.
+            // So only lost writes explain this response. Uncommitted entries prove nothing: a leader sends them before its sync.
+            Err(StepError::BeyondLog { last_index, .. })
+                if kind == MessageKind::AppendResponse
+                    && reported_commit > last_index
+                    && self.is_only_voter() =>
+            {
+                return Err(Fatal::RolledBack { index: last_index + 1 });
             }
             // Usual after a change of the leader or of the members.
             Ok(())

@@ -195,6 +195,41 @@ fn added_voter_votes_once_caught_up() {
 }
 
 #[test]
+fn copy_of_former_only_voter_exits() {
+    let with_unstarted_member = || {
+        let mut cluster = Cluster::healthy(1);
+        assert_eq!(cluster.change(ConfChangeKind::Add, member(2)), Ok(2));
+        cluster
+    };
+    let mut grown = with_unstarted_member();
+    grown.replicas.insert(2, replica(2, &[]));
+    grown.connect(2, true);
+    grown.tick(30);
+    assert_eq!(grown.voters(), [1, 2]);
+
+    // The copy and the intact member exchange their messages in turns.
+    let mut copy = with_unstarted_member().replicas.remove(&1).unwrap();
+    let intact = grown.replicas.get_mut(&2).unwrap();
+    let mut events = Vec::new();
+    let mut turn = |replica: &mut Replica| -> Result<(), Fatal> {
+        let mut effects = Vec::new();
+        events.drain(..).chain([TICK]).try_for_each(|event| replica.handle(event, &mut effects))?;
+        replica.settle(&mut effects)?;
+        for effect in effects {
+            if let Effect::Send(messages) = effect {
+                events.extend(messages.into_iter().map(Box::new).map(Event::Message));
+            }
+        }
+        Ok(())
+    };
+    let exit = (0..10).find_map(|_| {
+        turn(intact).unwrap();
+        turn(&mut copy).err()
+    });
+    assert!(matches!(exit, Some(Fatal::RolledBack { .. })), "{exit:?}");
+}
+
+#[test]
 fn unstarted_member_does_not_delay_others() {
     let mut cluster = Cluster::healthy(3);
     assert_eq!(cluster.change(ConfChangeKind::Add, member(4)), Ok(4));
