@@ -71,7 +71,11 @@ pub(crate) fn leading<'a>(members: &'a Members, observed: &Observed) -> Option<&
 impl MemberClient {
     /// Prepares a connection, which opens with the first call.
     pub(crate) fn new(address: IpAddr, tls: Option<ClientTls>) -> Self {
-        let url = format!("http://{}", SocketAddr::new(address, CLIENT_PORT));
+        Self::at(SocketAddr::new(address, CLIENT_PORT), tls)
+    }
+
+    pub(crate) fn at(address: SocketAddr, tls: Option<ClientTls>) -> Self {
+        let url = format!("http://{address}");
         let mut connector = Connector::new(url)
             .expect("an address and a port are a URI")
             .with(|endpoint| endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT));

@@ -149,7 +149,18 @@ async fn member_list(
         }
         for (ordinal, client) in &clients {
             match client.members(linearizable).await {
-                Ok(list) if is_ours(list.cluster) => return (Some(list), linearizable),
+                Ok(list) if is_ours(list.cluster) => {
+                    let is_refuted =
+                        linearizable && !covers_unlisted(*ordinal, client, &list, observed).await;
+                    if is_refuted {
+                        tracing::warn!(
+                            ordinal,
+                            "the member list lacks a pod with newer data; a disk may be rolled back"
+                        );
+                    }
+                    // No other list counts then, because a step could still go to this member.
+                    return (Some(list), linearizable && !is_refuted);
+                }
                 Ok(_) => {}
                 Err(error) => {
                     replies.refusals.extend(client.refusal(&error).map(|it| (*ordinal, it)))
@@ -158,6 +169,28 @@ async fn member_list(
         }
     }
     (None, false)
+}
+
+/// Returns whether the sender of a linearizable `list` has committed as much as each unlisted pod had applied before.
+///
+/// That holds after every true removal, because a linearizable read covers all earlier commits. But a disk copy from before
+/// the cluster grew is its own quorum. Its list would justify deleting the intact PVCs.
+/// This check misses the copy while the intact pods are silent, or once its log is longer than theirs.
+async fn covers_unlisted(
+    ordinal: Ordinal,
+    sender: &MemberClient,
+    list: &MemberList,
+    observed: &Observed,
+) -> bool {
+    let is_unlisted = |report: &&Report| {
+        report.cluster == list.cluster
+            && list.members.iter().all(|member| Id(member.id) != report.member)
+    };
+    let unlisted = observed.reports.values().filter(is_unlisted);
+    let Some(applied) = unlisted.map(|report| report.applied).max() else { return true };
+    // The sender's own report may be older than the others.
+    observed.reports.get(&ordinal).is_some_and(|own| own.applied >= applied)
+        || sender.status().await.is_ok_and(|status| status.raft_index >= applied)
 }
 
 /// Returns the cluster of another namespace whose pods the list names, if the list names no pod of this cluster.
@@ -193,9 +226,71 @@ fn members(cluster: &Cluster, list: MemberList) -> Vec<Member> {
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+    use std::future::ready;
+
+    use quorate_proto::{Codec, etcdserverpb as pb};
+    use tonic::body::Body;
+    use tonic::server::Grpc;
+    use tonic::transport::Server;
+    use tonic::transport::server::TcpIncoming;
+    use tonic::{Request, Response};
+    use tower::service_fn;
+
     use super::*;
     use crate::cluster::build::tests::object;
     use crate::cluster::validate::{Limits, validate};
+
+    fn leader_status(member_id: u64, index: u64) -> StatusResponse {
+        StatusResponse {
+            header: Some(pb::ResponseHeader { cluster_id: 9, member_id, ..Default::default() }),
+            leader: member_id,
+            raft_index: index,
+            raft_applied_index: index,
+            ..Default::default()
+        }
+    }
+
+    /// Starts a leader that lists the members 1 to `size`.
+    fn leader(id: u64, index: u64, size: u64) -> MemberClient {
+        let respond = move |request: http::Request<Body>| async move {
+            let status = leader_status(id, index);
+            if request.uri().path().ends_with("/Status") {
+                let method = service_fn(|_: Request<()>| ready(Ok(Response::new(status.clone()))));
+                return Ok::<_, Infallible>(
+                    Grpc::new(Codec::default()).unary(method, request).await,
+                );
+            }
+            let members = (1..=size).map(|id| pb::Member { id, ..Default::default() }).collect();
+            let list = pb::MemberListResponse { header: status.header, members };
+            let method = service_fn(|_: Request<()>| ready(Ok(Response::new(list.clone()))));
+            Ok(Grpc::new(Codec::default()).unary(method, request).await)
+        };
+        let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let client = MemberClient::at(incoming.local_addr().unwrap(), None);
+        tokio::spawn(Server::builder().serve_with_incoming(service_fn(respond), incoming));
+        client
+    }
+
+    #[tokio::test]
+    async fn list_of_rolled_back_member_is_not_confirmed() {
+        // Member 1 lists only itself. At index 10 it is an old copy, and at 50 it has removed member 2.
+        for (index, has_other_quorum, expected) in
+            [(10, false, (1, false)), (10, true, (1, false)), (50, false, (1, true))]
+        {
+            let mut clients = Members::from([(0, Ok(leader(1, index, 1)))]);
+            clients.extend(has_other_quorum.then(|| (1, Ok(leader(2, 50, 3)))));
+            let reports = [(0, report(&leader_status(1, 10))), (1, report(&leader_status(2, 50)))];
+            let observed = Observed {
+                cluster_id: Some(Id(9)),
+                reports: reports.into(),
+                ..Observed::default()
+            };
+            let (list, has_quorum) =
+                member_list(&clients, &observed, &mut Replies::default()).await;
+            assert_eq!((list.unwrap().members.len(), has_quorum), expected, "at {index}");
+        }
+    }
 
     #[test]
     fn members_are_found_by_peer_url() {
