@@ -17,11 +17,12 @@ use quorate_proto::etcdserverpb::{
 };
 use quorate_proto::insightpb::insight_client::InsightClient;
 use quorate_proto::insightpb::{QuotasRequest, QuotasResponse};
+use quorate_proto::member_metadata;
 use quorate_transport::{ClientTls, Connector};
 use tonic::body::Body;
 use tonic::client::GrpcService as _;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
 use crate::api::keys::CLIENT_PORT;
 use crate::cluster::observed::{Id, Observed, Ordinal};
@@ -44,6 +45,8 @@ pub(crate) struct MemberClient {
 pub(crate) struct MemberList {
     pub(crate) cluster: Id,
     pub(crate) members: Vec<Member>,
+    /// The members in the request that are neither listed nor removed.
+    pub(crate) unknown: Vec<Id>,
 }
 
 impl MemberList {
@@ -128,10 +131,24 @@ impl MemberClient {
     /// # Errors
     /// The member did not answer, or has no quorum.
     pub(crate) async fn members(&self, linearizable: bool) -> Result<MemberList, Status> {
-        let reply = self.cluster().member_list(MemberListRequest { linearizable }).await?;
+        self.members_knowing(linearizable, &[]).await
+    }
+
+    /// As [`Self::members`], and asks whether the cluster knows the `seen` members.
+    pub(crate) async fn members_knowing(
+        &self,
+        linearizable: bool,
+        seen: &[Id],
+    ) -> Result<MemberList, Status> {
+        let mut request = Request::new(MemberListRequest { linearizable });
+        let seen = seen.iter().map(|id| id.0);
+        member_metadata::write(request.metadata_mut(), member_metadata::SEEN, seen);
+        let reply = self.cluster().member_list(request).await?;
+        let unknown = member_metadata::read(reply.metadata(), member_metadata::UNKNOWN);
+        let unknown = unknown.into_iter().map(Id).collect();
         let reply = reply.into_inner();
         let cluster = Id(reply.header.unwrap_or_default().cluster_id);
-        Ok(MemberList { cluster, members: reply.members })
+        Ok(MemberList { cluster, members: reply.members, unknown })
     }
 
     /// # Errors

@@ -11,6 +11,8 @@ pub mod input;
 pub mod jobs;
 #[doc(hidden)]
 pub mod member_exit;
+#[doc(hidden)]
+pub mod member_metadata;
 pub mod targets;
 
 use std::marker::PhantomData;

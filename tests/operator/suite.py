@@ -78,6 +78,7 @@ from platforms import PlatformScenarios, says  # noqa: E402
 from plugin import PluginScenarios  # noqa: E402
 from quotas import QuotaScenarios  # noqa: E402
 from restores import RestoreScenarios  # noqa: E402
+from rollback import RollbackScenarios  # noqa: E402
 from security import SecurityScenarios  # noqa: E402
 from slow_disks import SlowDiskScenarios  # noqa: E402
 from status import StatusScenarios  # noqa: E402
@@ -89,7 +90,7 @@ class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
     EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
-    ManualScenarios,
+    ManualScenarios, RollbackScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -746,6 +747,7 @@ GROUPS = [
     ["grow_first"],
     ["planned_work"],
     ["copy"],
+    ["rolled_back_disk", "keep_newer_disk", "keep_older_disk"],
     ["lose_everything"],
     ["manual"],
     # These end the operator or nodes, so nothing else runs meanwhile.
@@ -761,6 +763,7 @@ NEED_LAB = [
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
     "corrupt_store", "cut_off", "fleet", "small_volume", "fresh_forecast", "manual",
+    "rolled_back_disk", "keep_newer_disk", "keep_older_disk",
 ]
 SHORT = [
     "install", "create", "ipv6_only", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate", "quota",

@@ -11,6 +11,7 @@ pub(crate) const BOOTSTRAP_IN_DOUBT: &str = "BootstrapInDoubt";
 pub(crate) const CERTIFICATE_PROBLEM: &str = "CertificateProblem";
 pub(crate) const COPIED_VOLUMES: &str = "CopiedVolumes";
 pub(crate) const DISK_DELETED: &str = "DiskDeleted";
+pub(crate) const DISK_ROLLED_BACK: &str = "DiskRolledBack";
 pub(crate) const DISKS_OF_ANOTHER_CLUSTER: &str = "DisksOfAnotherCluster";
 pub(crate) const HANDSHAKE_FAILED: &str = "HandshakeFailed";
 pub(crate) const HIBERNATED: &str = "Hibernated";

@@ -42,6 +42,8 @@ pub struct Circumstances {
     /// Whether new members could not join, or not as desired, before the present members have restarted.
     pub must_roll_first: bool,
     pub replacement: Replacement,
+    /// The reason to wait if the member list comes from a [rolled-back](super::rollback) disk.
+    pub(super) rollback: Option<Wait>,
 }
 
 /// The result of [`decide`]. At most one of its steps can affect the quorum.
@@ -125,6 +127,12 @@ fn for_members(
     match (plan, circumstances.origin.clone()) {
         (Plan::Wait(Wait::ForeignClaims { uid }), Some(from)) => {
             Plan::Wait(Wait::CopiedClaims { uid, from })
+        }
+        // A recovery would choose its survivor from the outdated list.
+        (Plan::Wait(_) | Plan::Do(Step::StartRecovery { .. }), _)
+            if let Some(wait) = &circumstances.rollback =>
+        {
+            Plan::Wait(wait.clone())
         }
         (plan, _) => plan,
     }

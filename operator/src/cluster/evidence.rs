@@ -1,7 +1,7 @@
 //! The evidence on which the operator replaces a member, refuses a version, or allows an eviction.
 //!
-//! The operator deletes a PVC only if a member list that a quorum confirmed lacks its member. So the removal of the
-//! member is the decision that needs evidence:
+//! The operator deletes a PVC only if a member list that a quorum confirmed lacks its member, and `rollback` does not
+//! refute that list. So the removal of the member is the decision that needs evidence:
 //!
 //! | observation | the member is removed |
 //! |---|---|

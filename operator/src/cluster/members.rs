@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use super::desired::Cluster;
 use super::observed::{Id, Member, Observed, Ordinal, Report};
 use super::replies::{DiskRating, Refusal, Replies};
+use super::rollback::{Rollback, seen_members};
 use crate::member_client::{MemberClient, MemberList, Members};
 
 /// The time for the response of a pod that probably waits to join.
@@ -21,7 +22,11 @@ type Reply = Result<StatusResponse, Option<Refusal>>;
 ///
 /// A pod that waits to join holds each RPC until the timeout. So a new pod gets little time, but only if it is known to
 /// be no member: a confirmed member list lacks it, or the seed names another pod. Its silence then justifies no step.
-pub(super) async fn ask(cluster: &Cluster, clients: &Members, observed: &mut Observed) -> Replies {
+pub(super) async fn ask(
+    cluster: &Cluster,
+    clients: &Members,
+    observed: &mut Observed,
+) -> (Replies, Option<Rollback>) {
     let calls: Vec<_> =
         clients.iter().map(|(at, client)| (*at, tokio::spawn(status(client.clone())))).collect();
     let (mut replies, deadline) = (Replies::default(), Instant::now() + JOINING_TIMEOUT);
@@ -36,7 +41,7 @@ pub(super) async fn ask(cluster: &Cluster, clients: &Members, observed: &mut Obs
             Err(_) => drop(late.insert(ordinal, call)),
         }
     }
-    add_list(cluster, clients, observed, &mut replies).await;
+    let mut rollback = add_list(cluster, clients, observed, &mut replies).await;
     let mut has_waited = false;
     for (ordinal, call) in late {
         let is_no_member = match observed.cluster_id {
@@ -52,10 +57,10 @@ pub(super) async fn ask(cluster: &Cluster, clients: &Members, observed: &mut Obs
     }
     if has_waited {
         // The list must be the newest part of the observation.
-        add_list(cluster, clients, observed, &mut replies).await;
+        rollback = add_list(cluster, clients, observed, &mut replies).await;
     }
     replies.excuse(observed);
-    replies
+    (replies, rollback)
 }
 
 async fn status(client: Result<MemberClient, String>) -> Reply {
@@ -75,16 +80,17 @@ async fn add_list(
     clients: &Members,
     observed: &mut Observed,
     replies: &mut Replies,
-) {
+) -> Option<Rollback> {
     observed.reports = replies.statuses.iter().map(|(at, status)| (*at, report(status))).collect();
-    let (list, has_quorum) = member_list(clients, observed, replies).await;
-    observed.has_quorum = has_quorum;
-    if let Some(list) = list {
-        (replies.https, replies.members) = (list.https(), list.members.clone());
-        let original = original(cluster, &list);
-        observed.members = members(original.as_ref().unwrap_or(cluster), list);
-        observed.copied_from = original.map(|original| original.namespace);
-    }
+    observed.has_quorum = false;
+    let ReceivedList { list, is_confirmed, rollback } =
+        member_list(clients, observed, replies).await?;
+    observed.has_quorum = is_confirmed;
+    (replies.https, replies.members) = (list.https(), list.members.clone());
+    let original = original(cluster, &list);
+    observed.members = members(original.as_ref().unwrap_or(cluster), list);
+    observed.copied_from = original.map(|original| original.namespace);
+    rollback
 }
 
 /// Asks the members for the peers that they cannot reach. A member without metrics blocks no roll.
@@ -126,14 +132,22 @@ fn report(reply: &StatusResponse) -> Report {
     }
 }
 
-/// Returns the member list of this cluster, and whether a quorum confirmed it.
+struct ReceivedList {
+    list: MemberList,
+    /// Whether a quorum confirmed the list, and no PVC or pod refutes it.
+    is_confirmed: bool,
+    rollback: Option<Rollback>,
+}
+
+/// Returns the member list of this cluster.
 ///
 /// Members with a leader are asked first. A list from another cluster never counts.
 async fn member_list(
     clients: &Members,
     observed: &Observed,
     replies: &mut Replies,
-) -> (Option<MemberList>, bool) {
+) -> Option<ReceivedList> {
+    let seen: Vec<Id> = seen_members(observed).map(|(_, id)| id).collect();
     let is_ours = |cluster: Id| observed.cluster_id == Some(cluster);
     let of_cluster = observed.reports.iter().filter(|(_, report)| is_ours(report.cluster));
     let mut askable: Vec<_> = of_cluster.collect();
@@ -148,10 +162,14 @@ async fn member_list(
             continue;
         }
         for (ordinal, client) in &clients {
-            match client.members(linearizable).await {
+            match client.members_knowing(linearizable, &seen).await {
+                Ok(list) if is_ours(list.cluster) && !linearizable => {
+                    return Some(ReceivedList { list, is_confirmed: false, rollback: None });
+                }
                 Ok(list) if is_ours(list.cluster) => {
-                    let is_refuted =
-                        linearizable && !covers_unlisted(*ordinal, client, &list, observed).await;
+                    let rollback = Rollback::find(*ordinal, &list.unknown, observed);
+                    let is_refuted = rollback.is_some()
+                        || !covers_unlisted(*ordinal, client, &list, observed).await;
                     if is_refuted {
                         tracing::warn!(
                             ordinal,
@@ -159,7 +177,7 @@ async fn member_list(
                         );
                     }
                     // No other list counts then, because a step could still go to this member.
-                    return (Some(list), linearizable && !is_refuted);
+                    return Some(ReceivedList { list, is_confirmed: !is_refuted, rollback });
                 }
                 Ok(_) => {}
                 Err(error) => {
@@ -168,14 +186,14 @@ async fn member_list(
             }
         }
     }
-    (None, false)
+    None
 }
 
 /// Returns whether the sender of a linearizable `list` has committed as much as each unlisted pod had applied before.
 ///
-/// That holds after every true removal, because a linearizable read covers all earlier commits. But a disk copy from before
-/// the cluster grew is its own quorum. Its list would justify deleting the intact PVCs.
-/// This check misses the copy while the intact pods are silent, or once its log is longer than theirs.
+/// That holds after every true removal, because a linearizable read covers all earlier commits.
+/// This weaker check finds a [rollback](super::rollback) of a member before release 0.6, which names no unknown members.
+/// It misses the copy while the intact pods are silent, or once its log is longer than theirs.
 async fn covers_unlisted(
     ordinal: Ordinal,
     sender: &MemberClient,
@@ -229,7 +247,7 @@ mod tests {
     use std::convert::Infallible;
     use std::future::ready;
 
-    use quorate_proto::{Codec, etcdserverpb as pb};
+    use quorate_proto::{Codec, etcdserverpb as pb, member_metadata};
     use tonic::body::Body;
     use tonic::server::Grpc;
     use tonic::transport::Server;
@@ -239,6 +257,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::build::tests::object;
+    use crate::cluster::observed::Claim;
     use crate::cluster::validate::{Limits, validate};
 
     fn leader_status(member_id: u64, index: u64) -> StatusResponse {
@@ -251,7 +270,7 @@ mod tests {
         }
     }
 
-    /// Starts a leader that lists the members 1 to `size`.
+    /// Starts a leader that lists the members 1 to `size`, and has never known member 7.
     fn leader(id: u64, index: u64, size: u64) -> MemberClient {
         let respond = move |request: http::Request<Body>| async move {
             let status = leader_status(id, index);
@@ -263,7 +282,13 @@ mod tests {
             }
             let members = (1..=size).map(|id| pb::Member { id, ..Default::default() }).collect();
             let list = pb::MemberListResponse { header: status.header, members };
-            let method = service_fn(|_: Request<()>| ready(Ok(Response::new(list.clone()))));
+            let method = service_fn(|request: Request<()>| {
+                let seen = member_metadata::read(request.metadata(), member_metadata::SEEN);
+                let unknown = seen.into_iter().filter(|id| *id == 7);
+                let mut response = Response::new(list.clone());
+                member_metadata::write(response.metadata_mut(), member_metadata::UNKNOWN, unknown);
+                ready(Ok(response))
+            });
             Ok(Grpc::new(Codec::default()).unary(method, request).await)
         };
         let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -286,9 +311,33 @@ mod tests {
                 reports: reports.into(),
                 ..Observed::default()
             };
-            let (list, has_quorum) =
-                member_list(&clients, &observed, &mut Replies::default()).await;
-            assert_eq!((list.unwrap().members.len(), has_quorum), expected, "at {index}");
+            let received = member_list(&clients, &observed, &mut Replies::default()).await.unwrap();
+            assert_eq!(
+                (received.list.members.len(), received.is_confirmed),
+                expected,
+                "at {index}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn forgotten_member_refutes_list_until_given_up() {
+        for (member, is_terminating, is_confirmed) in
+            [(7, false, false), (7, true, true), (2, false, true)]
+        {
+            let clients = Members::from([(0, Ok(leader(1, 10, 1)))]);
+            let member = Some(Id(member));
+            let claim =
+                Claim { uid: String::new(), foreign: None, member, tag: None, is_terminating };
+            let observed = Observed {
+                cluster_id: Some(Id(9)),
+                reports: [(0, report(&leader_status(1, 10)))].into(),
+                claims: [(1, claim)].into(),
+                ..Observed::default()
+            };
+            let received = member_list(&clients, &observed, &mut Replies::default()).await.unwrap();
+            let rollback = (!is_confirmed).then(|| Rollback { sender: 0, forgotten: vec![1] });
+            assert_eq!((received.is_confirmed, received.rollback), (is_confirmed, rollback));
         }
     }
 
@@ -306,6 +355,7 @@ mod tests {
         // Neither names, order nor schemes say which pod a member has.
         let list = MemberList {
             cluster: Id(1),
+            unknown: Vec::new(),
             members: vec![
                 member(7, "demo-0", cluster.peer_url(2)),
                 member(8, "", cluster.peer_url(0).replace("http:", "https:")),

@@ -2,7 +2,7 @@
 //!
 //! | phase | does | files |
 //! |---|---|---|
-//! | observe | reads objects, nodes and members | `observe`, `nodes`, `members`, `defaults`, `adopt`, `validate`, `bootstrap` |
+//! | observe | reads objects, nodes and members | `observe`, `nodes`, `members`, `rollback`, `defaults`, `adopt`, `validate`, `bootstrap` |
 //! | secure | renews certificates, and chooses the TLS settings of the next pod | `security` |
 //! | apply | keeps the objects that cannot affect the quorum | `apply`, `build`, `relabel`, `slow_disks`, `departures`, `forecast` |
 //! | decide | chooses at most one step that can affect the quorum | `decide`, `plan`, `growth`, `replace`, `evidence` |
@@ -38,6 +38,7 @@ mod remarks;
 mod replace;
 pub(crate) mod replies;
 mod restore;
+mod rollback;
 pub mod security;
 mod slow_disks;
 pub mod status;
@@ -202,7 +203,8 @@ async fn advance(
     let client = &context.client;
 
     // Observe: ask the members, with the certificates that the Secrets have now.
-    let (mut observed, replies) = observe::observe(cluster, objects, &security.members).await;
+    let (mut observed, replies, rollback) =
+        observe::observe(cluster, objects, &security.members).await;
 
     // Secure: renew certificates, choose the ports of the next pod, and read the facts that depend on those ports.
     security.renew(cluster, &observed, replies).await;
@@ -221,6 +223,7 @@ async fn advance(
     let recreates = recreate::is_due(client, cluster, common, objects, observed).await;
     let mut circumstances = circumstances(context, object, cluster, objects);
     circumstances.is_set_outdated = recreates == Ok(true);
+    circumstances.rollback = rollback.map(|rollback| rollback.wait(cluster, objects.generation()));
     let progress = security.progress(cluster, observed);
     let restorer = Restorer::read(context, object, cluster, objects, progress.replies).await?;
     circumstances.replacement = restorer.state.clone();

@@ -20,6 +20,7 @@ use super::nodes::{self, LostNode, condition};
 use super::observed::{Claim, Observed, Ordinal, Pod, Recovery, Restore, Set};
 use super::replies::Replies;
 use super::restore::{claims, jobs};
+use super::rollback::Rollback;
 use super::validate::Limits;
 use super::{evidence, members};
 use crate::api::added::{ExtendedCluster, ExtendedSchedule};
@@ -419,7 +420,7 @@ pub(super) async fn observe(
     cluster: &Cluster,
     objects: &Objects,
     clients: &Members,
-) -> (Observed, Replies) {
+) -> (Observed, Replies, Option<Rollback>) {
     let mut observed = Observed {
         cluster_id: objects.inventory.cluster_id(),
         is_name_taken: objects.is_name_taken,
@@ -430,8 +431,8 @@ pub(super) async fn observe(
         claims: objects.observed_claims(&cluster.uid),
         ..Observed::default()
     };
-    let replies = members::ask(cluster, clients, &mut observed).await;
-    (observed, replies)
+    let (replies, rollback) = members::ask(cluster, clients, &mut observed).await;
+    (observed, replies, rollback)
 }
 
 /// The facts about the restore Job of a new cluster that [`Restore`] lacks.

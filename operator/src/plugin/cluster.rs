@@ -40,6 +40,7 @@ const MAY_PASS: &[&str] = &[
     reasons::APPLY_FAILED,
     reasons::AUTH_PROBLEM,
     reasons::CERTIFICATE_PROBLEM,
+    reasons::DISK_ROLLED_BACK,
     reasons::HANDSHAKE_FAILED,
     reasons::MEMBER_EXITED,
     reasons::MEMBER_UNREACHABLE,

@@ -82,12 +82,15 @@ EXPECTED: dict[str, Expected] = {
     "cut_off": {"cut": OUTAGE},
     "drain": {"drained": MEMBER_DOWN},
     "grow": {"grown": REPAIR, "resized": NONE},
+    "keep_newer_disk": {"newer": QUORUM_LOST | {"DiskRolledBack"}},
+    "keep_older_disk": {"older": QUORUM_LOST | {"DiskRolledBack"}},
     "lose_quorum": {"lost": QUORUM_LOST},
     "memory_limit": {"greedy": OUTAGE | {"OOMKilled"}},
     "minority": {"minority": QUORUM_LOST, "majority": NONE},
     "outdated_status": {"unwatched": OUTAGE},
     "plugin_console": {"shown": MEMBER_DOWN},
     "repair": {"repaired": CRASH},
+    "rolled_back_disk": {"regrown": QUORUM_LOST | {"DiskRolledBack", "MemberExited"}},
     "slow_disk": {"slow": CRASH | {"LeavingService", "LeftService", "StillNeeded"}},
     "unreadable_data": {"unread": CRASH | {"MemberExited"}},
     # Lost nodes
@@ -124,4 +127,4 @@ EXPECTED: dict[str, Expected] = {
 
 # During these scenarios, the probe is a linearizable read. They copy the files of running members, or need an idle
 # operator, which a changed size of a state store would wake.
-WITHOUT_WRITES = {"copy", "fleet", "idle", "lost_objects"}
+WITHOUT_WRITES = {"copy", "fleet", "idle", "lost_objects", "rolled_back_disk", "keep_newer_disk", "keep_older_disk"}

@@ -117,6 +117,24 @@ fn followers_pass_member_changes_to_leader() -> Outcome {
     })
 }
 
+#[test]
+fn member_list_tells_unknown_from_removed_members() -> Outcome {
+    let cluster = Cluster::start(&quorate(), 1)?;
+    let own = cluster.status(cluster.leader()?)?.header.context("a header")?.member_id;
+    let removed = add(&cluster[0], "http://127.0.0.1:1".to_owned(), true)?;
+    runtime()?.block_on(async {
+        let mut members = members_of(&cluster[0]).await?;
+        members.member_remove(pb::MemberRemoveRequest { id: removed }).await?;
+        let mut request = tonic::Request::new(pb::MemberListRequest { linearizable: true });
+        let seen = format!("{own:x},a1,{removed:x},,no ID,b2");
+        request.metadata_mut().insert("quorate-seen-members", seen.parse()?);
+        let response = members.member_list(request).await?;
+        let unknown = response.metadata().get("quorate-unknown-members");
+        ensure!(unknown.is_some_and(|ids| ids == "a1,b2"), "{response:?}");
+        Ok(())
+    })
+}
+
 /// Adds a member with this peer URL to the cluster of `server`, and returns its ID.
 pub(super) fn add(server: &Server, peer_url: String, is_learner: bool) -> anyhow::Result<u64> {
     runtime()?.block_on(async {

@@ -45,6 +45,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/replace",
         "cluster/restore/claims",
         "cluster/restore/jobs",
+        "cluster/rollback",
         "cluster/departures",
         "cluster/evidence",
         "cluster/step",

@@ -7,7 +7,9 @@ use quorate_proto::etcdserverpb::{
     MemberListResponse, MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest,
     MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
 };
-use tonic::Status;
+use quorate_proto::member_metadata;
+use tonic::metadata::MetadataMap;
+use tonic::{Response, Status};
 
 use super::caller::Caller;
 use super::context::Context;
@@ -83,6 +85,22 @@ impl ClusterService {
         }
         let members = self.members();
         Ok(MemberListResponse { header: self.header(), members })
+    }
+
+    pub(super) fn seen_members(metadata: &MetadataMap) -> Vec<u64> {
+        member_metadata::read(metadata, member_metadata::SEEN)
+    }
+
+    /// Reads the removed IDs after the list, so a concurrent removal makes no member unknown.
+    pub(super) fn name_unknown(
+        &self,
+        mut seen: Vec<u64>,
+        mut response: Response<MemberListResponse>,
+    ) -> Response<MemberListResponse> {
+        seen.retain(|id| response.get_ref().members.iter().all(|member| member.id != *id));
+        let unknown = seen.into_iter().filter(|id| !self.context.handle().is_removed(*id));
+        member_metadata::write(response.metadata_mut(), member_metadata::UNKNOWN, unknown);
+        response
     }
 
     pub(super) async fn member_add(

@@ -109,7 +109,7 @@ macro_rules! methods {
     (
         $($service:literal: $rpcs:path => $handler:ty $(, $stream:ident = $stream_type:ty)? {
             $($method:ident, $kind:ident, $policy:expr, $need:expr, $function:ident($request:ty) -> $reply:ty
-                $(, held_if($needs_quorum:expr))?;)*
+                $(, held_if($needs_quorum:expr))? $(, with_metadata($read_metadata:ident, $add_metadata:ident))?;)*
         } $(unrestricted { $($other_service:literal, $other_method:ident, $other_kind:ident;)* })?)*
     ) => {
         /// All methods of the client port, as `(service, method, kind)`.
@@ -123,6 +123,7 @@ macro_rules! methods {
             $(type $stream = $stream_type;)?
 
             $(async fn $function(&self, request: Request<$request>) -> Result<Response<$reply>, Status> {
+                $(let asked = Self::$read_metadata(request.metadata());)?
                 let (context, (caller, message)) = (&self.context, Caller::split(request));
                 Policy::<$request>::check($policy, context, &message)?;
                 $(let needs_quorum: fn(&$request) -> bool = $needs_quorum;
@@ -143,6 +144,7 @@ macro_rules! methods {
                     Ok(Response::new(reply))
                 }.await;
                 entry.end(reply.as_ref().err());
+                $(let reply = reply.map(|response| self.$add_metadata(asked, response));)?
                 reply
             })*
         })*
@@ -175,7 +177,7 @@ methods! {
         MemberRemove, Unary, Voter, RootByQuorum, member_remove(MemberRemoveRequest) -> MemberRemoveResponse;
         MemberUpdate, Unary, Voter, RootByQuorum, member_update(MemberUpdateRequest) -> MemberUpdateResponse;
         MemberList, Unary, Voter, User, member_list(MemberListRequest) -> MemberListResponse,
-            held_if(|list| list.linearizable);
+            held_if(|list| list.linearizable), with_metadata(seen_members, name_unknown);
         MemberPromote, Unary, Voter, RootByQuorum, member_promote(MemberPromoteRequest) -> MemberPromoteResponse;
     }
     "etcdserverpb.Maintenance": maintenance_server::Maintenance => MaintenanceService, SnapshotStream = SnapshotStream {

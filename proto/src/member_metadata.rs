@@ -1,0 +1,24 @@
+//! The metadata of `MemberList` by which the operator tells a removed member from a forgotten one.
+//!
+//! Both values are hexadecimal member IDs, separated by commas. Members before release 0.6 ignore the request.
+
+use tonic::metadata::MetadataMap;
+
+/// In a request: the members that the caller has seen in this cluster.
+pub const SEEN: &str = "quorate-seen-members";
+/// In its response: the seen members that are neither listed nor removed.
+pub const UNKNOWN: &str = "quorate-unknown-members";
+
+/// Returns the valid IDs under `key`.
+pub fn read(metadata: &MetadataMap, key: &str) -> Vec<u64> {
+    let text = metadata.get(key).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    text.split(',').filter_map(|id| u64::from_str_radix(id, 16).ok()).collect()
+}
+
+/// Sets `key`, unless there is no ID.
+pub fn write(metadata: &mut MetadataMap, key: &'static str, ids: impl Iterator<Item = u64>) {
+    let ids: Vec<String> = ids.map(|id| format!("{id:x}")).collect();
+    if !ids.is_empty() {
+        metadata.insert(key, ids.join(",").parse().expect("digits and commas are ASCII"));
+    }
+}
