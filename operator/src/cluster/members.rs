@@ -336,7 +336,11 @@ mod tests {
                 ..Observed::default()
             };
             let received = member_list(&clients, &observed, &mut Replies::default()).await.unwrap();
-            let rollback = (!is_confirmed).then(|| Rollback { sender: 0, forgotten: vec![1] });
+            let rollback = (!is_confirmed).then(|| Rollback {
+                sender: 0,
+                forgotten: vec![1],
+                is_final: false,
+            });
             assert_eq!((received.is_confirmed, received.rollback), (is_confirmed, rollback));
         }
     }

@@ -33,13 +33,18 @@ pub(super) struct Rollback {
     /// The pod that has sent the member list.
     pub(super) sender: Ordinal,
     pub(super) forgotten: Vec<Ordinal>,
+    /// Whether the forgotten members have a former cluster ID, so that the sender has the only data of this cluster.
+    pub(super) is_final: bool,
 }
 
 impl Rollback {
     pub(super) fn find(sender: Ordinal, unknown: &[Id], observed: &Observed) -> Option<Self> {
         let forgotten = seen_members(observed).filter(|(_, id)| unknown.contains(id));
         let forgotten: Vec<Ordinal> = forgotten.map(|(ordinal, _)| ordinal).collect();
-        (!forgotten.is_empty()).then_some(Self { sender, forgotten })
+        let reported = forgotten.iter().filter_map(|at| Some(observed.reports.get(at)?.cluster));
+        let lost = observed.recovery.as_ref().map(|recovery| recovery.cluster);
+        let is_final = reported.chain(lost).any(|cluster| Some(cluster) != observed.cluster_id);
+        (!forgotten.is_empty()).then_some(Self { sender, forgotten, is_final })
     }
 
     pub(super) fn wait(&self, cluster: &Cluster, generation: Generation) -> Wait {
@@ -47,11 +52,46 @@ impl Rollback {
         let claims =
             self.forgotten.iter().map(|at| claims::name(generation, &cluster.pod_name(*at)));
         let claims = Vec::from_iter(claims).join(", ");
+        if self.is_final {
+            let message = format!(
+                "{sender} has started a new cluster without knowing the members on {claims}, which cannot join it; \
+                 salvage any newer writes from those PVCs, then delete them and their pods"
+            );
+            return blocked(reasons::DISK_ROLLED_BACK, message);
+        }
         let message = format!(
             "the data of {sender} is older than the members on {claims}, as after a disk rollback; it still accepts \
              writes, so stop the clients and save its snapshot; to keep the newer data, bring those members back, and \
              only then delete the PVC and pod of {sender}; to lose the newer data, delete their PVCs and pods"
         );
         blocked(reasons::DISK_ROLLED_BACK, message)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::jiff::Timestamp;
+
+    use super::*;
+    use crate::cluster::build::tests::object;
+    use crate::cluster::observed::{Claim, Recovery};
+    use crate::cluster::validate::{Limits, validate};
+
+    #[test]
+    fn advice_spares_the_survivor_of_a_recovery() {
+        let cluster = validate(&object(), Limits::default());
+        let member = Some(Id(7));
+        let claim =
+            Claim { uid: String::new(), foreign: None, member, tag: None, is_terminating: false };
+        let lost = Recovery { cluster: Id(8), survivor: 0, created_at: Timestamp::UNIX_EPOCH };
+        for (recovery, may_delete_sender) in [(None, true), (Some(lost), false)] {
+            let claims = [(1, claim.clone())].into();
+            let observed =
+                Observed { cluster_id: Some(Id(9)), claims, recovery, ..Observed::default() };
+            let wait = Rollback::find(0, &[Id(7)], &observed).unwrap().wait(&cluster, 0);
+            let message = wait.message(&cluster);
+            assert!(message.contains("data-demo-1"), "{message}");
+            assert_eq!(message.contains("PVC and pod of demo-0"), may_delete_sender, "{message}");
+        }
     }
 }
