@@ -472,8 +472,10 @@ fn problem(facts: &Facts) -> Option<(&'static str, String)> {
         )
     };
     match facts.plan {
-        // A Certificate that was not applied explains its missing Secret.
-        Plan::Wait(Wait::Security { .. }) if !facts.failures.is_empty() => {
+        // A Certificate that was not applied explains its missing Secret. No such failure explains a rollback.
+        Plan::Wait(Wait::Security { reason, .. })
+            if *reason != reasons::DISK_ROLLED_BACK && !facts.failures.is_empty() =>
+        {
             Some((reasons::APPLY_FAILED, facts.failures[0].clone()))
         }
         Plan::Wait(wait @ Wait::NoQuorum { .. }) if let Some(text) = held_recovery(facts) => {
@@ -800,6 +802,25 @@ pub(super) mod tests {
                     "{plan:?}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn failed_apply_hides_no_rollback() {
+        for (reason, shown) in
+            [("DiskRolledBack", "DiskRolledBack"), ("CertificateProblem", "ApplyFailed")]
+        {
+            let wait = Wait::Security { reason, message: String::new(), needs_help: true };
+            let facts = Facts {
+                cluster: &validate(&object(), Limits::default()),
+                observed: &Observed { has_quorum: false, ..outdated() },
+                plan: &Plan::Wait(wait),
+                failures: &["a webhook has denied the request".to_owned()],
+                generation: None,
+                operator: "",
+                now: Timestamp::UNIX_EPOCH,
+            };
+            assert_eq!(status(&facts, &ClusterStatus::default()).conditions[0].reason, shown);
         }
     }
 
