@@ -114,6 +114,13 @@ pub struct Claim {
     pub is_terminating: bool,
 }
 
+impl Claim {
+    /// Returns whether the PVC belongs to this cluster, and is not being deleted.
+    pub(crate) fn is_kept(&self) -> bool {
+        self.foreign.is_none() && !self.is_terminating
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub id: Id,
@@ -163,8 +170,7 @@ pub enum Restore {
 impl Observed {
     /// Returns the number of pods that give each disk a pod.
     pub fn disks(&self) -> u32 {
-        let is_own = |claim: &Claim| claim.foreign.is_none() && !claim.is_terminating;
-        let own = self.claims.iter().filter(|(_, claim)| is_own(claim));
+        let own = self.claims.iter().filter(|(_, claim)| claim.is_kept());
         own.map(|(ordinal, _)| ordinal + 1).max().unwrap_or(0)
     }
 
@@ -186,17 +192,19 @@ impl Observed {
     }
 
     pub fn report(&self, member: &Member) -> Option<&Report> {
-        let report = self.reports.get(&member.ordinal?)?;
-        (report.member == member.id && !self.has_left(member)).then_some(report)
+        self.report_from(member.ordinal?, member.id).filter(|_| !self.has_left(member))
+    }
+
+    /// Returns a pod's report if it has this member ID. Any other process may have inherited the IP address of a dead pod.
+    pub(crate) fn report_from(&self, ordinal: Ordinal, id: Id) -> Option<&Report> {
+        self.reports.get(&ordinal).filter(|report| report.member == id)
     }
 
     /// Returns whether a member formed another cluster, as the survivor of a recovery that came too late.
     pub fn has_left(&self, member: &Member) -> bool {
-        let report = member.ordinal.and_then(|ordinal| self.reports.get(&ordinal));
-        // A survivor keeps its ID. Any other process may have inherited the IP address of a dead pod.
-        report.is_some_and(|report| {
-            report.member == member.id && Some(report.cluster) != self.cluster_id
-        })
+        // A survivor keeps its ID.
+        let report = member.ordinal.and_then(|ordinal| self.report_from(ordinal, member.id));
+        report.is_some_and(|report| Some(report.cluster) != self.cluster_id)
     }
 
     /// Returns whether the survivor has started since the request to recover, and has stayed in the lost cluster.

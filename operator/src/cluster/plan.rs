@@ -660,9 +660,7 @@ impl Planner<'_> {
     /// Deletes the disk of a removed member.
     fn delete_leftover_claim(&self) -> Option<Plan> {
         let mut beyond = self.observed.claims.range(self.set.replicas..);
-        let is_left = |claim: &Claim| {
-            claim.foreign.is_none() && !claim.is_terminating && !self.may_be_listed(claim)
-        };
+        let is_left = |claim: &Claim| claim.is_kept() && !self.may_be_listed(claim);
         let (ordinal, claim) = beyond.find(|(_, claim)| is_left(claim))?;
         Some(Plan::Do(Step::DeleteClaim { ordinal: *ordinal, uid: claim.uid.clone() }))
     }

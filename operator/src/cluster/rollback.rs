@@ -20,10 +20,7 @@ use crate::api::reasons;
 
 /// Returns the members that the PVCs record. A user gives up a member by deleting its PVC.
 pub(super) fn seen_members(observed: &Observed) -> impl Iterator<Item = (Ordinal, Id)> {
-    let kept = observed
-        .claims
-        .iter()
-        .filter(|(_, claim)| claim.foreign.is_none() && !claim.is_terminating);
+    let kept = observed.claims.iter().filter(|(_, claim)| claim.is_kept());
     kept.filter_map(|(ordinal, claim)| Some((*ordinal, claim.member?)))
 }
 
@@ -39,9 +36,9 @@ pub(super) struct Rollback {
 
 impl Rollback {
     pub(super) fn find(sender: Ordinal, unknown: &[Id], observed: &Observed) -> Option<Self> {
-        let forgotten = seen_members(observed).filter(|(_, id)| unknown.contains(id));
-        let forgotten: Vec<Ordinal> = forgotten.map(|(ordinal, _)| ordinal).collect();
-        let reported = forgotten.iter().filter_map(|at| Some(observed.reports.get(at)?.cluster));
+        let members = || seen_members(observed).filter(|(_, id)| unknown.contains(id));
+        let forgotten: Vec<Ordinal> = members().map(|(ordinal, _)| ordinal).collect();
+        let reported = members().filter_map(|(at, id)| Some(observed.report_from(at, id)?.cluster));
         let lost = observed.recovery.as_ref().map(|recovery| recovery.cluster);
         let is_final = reported.chain(lost).any(|cluster| Some(cluster) != observed.cluster_id);
         (!forgotten.is_empty()).then_some(Self { sender, forgotten, is_final })
@@ -74,7 +71,8 @@ mod tests {
 
     use super::*;
     use crate::cluster::build::tests::object;
-    use crate::cluster::observed::{Claim, Recovery};
+    use crate::cluster::observed::{Claim, Recovery, Report};
+    use crate::cluster::status::tests::outdated;
     use crate::cluster::validate::{Limits, validate};
 
     #[test]
@@ -84,10 +82,23 @@ mod tests {
         let claim =
             Claim { uid: String::new(), foreign: None, member, tag: None, is_terminating: false };
         let lost = Recovery { cluster: Id(8), survivor: 0, created_at: Timestamp::UNIX_EPOCH };
-        for (recovery, may_delete_sender) in [(None, true), (Some(lost), false)] {
-            let claims = [(1, claim.clone())].into();
-            let observed =
-                Observed { cluster_id: Some(Id(9)), claims, recovery, ..Observed::default() };
+        let intact = Report { member: Id(7), ..outdated().reports[&1].clone() };
+        let left_behind = Report { cluster: Id(8), ..intact.clone() };
+        let foreign = Report { member: Id(6), ..left_behind.clone() };
+        for (recovery, report, may_delete_sender) in [
+            (None, None, true),
+            (None, Some(intact), true),
+            (None, Some(foreign), true),
+            (None, Some(left_behind), false),
+            (Some(lost), None, false),
+        ] {
+            let observed = Observed {
+                cluster_id: Some(Id(9)),
+                claims: [(1, claim.clone())].into(),
+                reports: report.into_iter().map(|report| (1, report)).collect(),
+                recovery,
+                ..Observed::default()
+            };
             let wait = Rollback::find(0, &[Id(7)], &observed).unwrap().wait(&cluster, 0);
             let message = wait.message(&cluster);
             assert!(message.contains("data-demo-1"), "{message}");
