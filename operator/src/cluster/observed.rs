@@ -200,6 +200,21 @@ impl Observed {
         self.reports.get(&ordinal).filter(|report| report.member == id)
     }
 
+    /// Returns a pod's report if it may give the cluster a new ID.
+    ///
+    /// A foreign ID would make a foreign member list count, which justifies deleting intact PVCs. A member keeps its ID
+    /// through an adoption and a recovery, so the record on its PVC exposes a foreign process.
+    /// In an adoption, a live pod overrules that record, because a user may have restored other data to the volume.
+    /// A survivor's record is current: the operator renews it before it starts the recovery.
+    pub(super) fn credible_report(&self, ordinal: Ordinal) -> Option<&Report> {
+        let is_gone = |pod: &Pod| pod.is_terminating || pod.node_lost_since.is_some();
+        let must_match = self.recovery.is_some() || self.pods.get(&ordinal).is_none_or(is_gone);
+        match self.claims.get(&ordinal).and_then(|claim| claim.member) {
+            Some(id) if must_match => self.report_from(ordinal, id),
+            _ => self.reports.get(&ordinal),
+        }
+    }
+
     /// Returns whether a member formed another cluster, as the survivor of a recovery that came too late.
     pub fn has_left(&self, member: &Member) -> bool {
         // A survivor keeps its ID.
@@ -230,7 +245,7 @@ impl Observed {
     }
 
     /// Returns the replies from members of this cluster. A survivor may have formed another one.
-    fn own_reports(&self) -> impl Iterator<Item = &Report> {
+    pub(super) fn own_reports(&self) -> impl Iterator<Item = &Report> {
         self.reports.values().filter(|report| Some(report.cluster) == self.cluster_id)
     }
 

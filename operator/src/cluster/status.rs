@@ -361,12 +361,13 @@ pub fn cluster_id(observed: &Observed) -> Option<Id> {
     }
     let formed = |report: &super::observed::Report| report.leader.map(|_| report.cluster);
     if let Some(recovery) = &observed.recovery {
-        let survivor = observed.reports.get(&recovery.survivor).and_then(formed);
+        let survivor = observed.credible_report(recovery.survivor).and_then(formed);
         return survivor.filter(|id| *id != recovery.cluster).or(observed.cluster_id);
     }
     // Without a seed, the disks come from a deleted cluster, and maybe too few of them for a leader.
     let found = |report| formed(report).or((!observed.seed_exists).then_some(report.cluster));
-    observed.cluster_id.or_else(|| observed.reports.values().find_map(found))
+    let mut reports = observed.reports.keys().filter_map(|at| observed.credible_report(*at));
+    observed.cluster_id.or_else(|| reports.find_map(found))
 }
 
 fn members(facts: &Facts, old: &ClusterStatus) -> Vec<MemberStatus> {
@@ -472,17 +473,19 @@ fn problem(facts: &Facts) -> Option<(&'static str, String)> {
         )
     };
     match facts.plan {
-        // A Certificate that was not applied explains its missing Secret. No such failure explains a rollback.
-        Plan::Wait(Wait::Security { reason, .. })
-            if *reason != reasons::DISK_ROLLED_BACK && !facts.failures.is_empty() =>
-        {
+        Plan::Wait(wait) if wait.reason() == reasons::DISK_ROLLED_BACK => {
+            let failure = facts.failures.first().cloned();
+            Some((wait.reason(), extended(wait.message(facts.cluster), failure)))
+        }
+        // A Certificate that was not applied explains its missing Secret.
+        Plan::Wait(Wait::Security { .. }) if !facts.failures.is_empty() => {
             Some((reasons::APPLY_FAILED, facts.failures[0].clone()))
         }
         Plan::Wait(wait @ Wait::NoQuorum { .. }) if let Some(text) = held_recovery(facts) => {
             Some((wait.reason(), text))
         }
         Plan::Wait(wait) if needs_help(wait) => Some((wait.reason(), wait.message(facts.cluster))),
-        _ if facts.observed.reports.values().any(|report| report.is_full) => {
+        _ if facts.observed.own_reports().any(|report| report.is_full) => {
             Some((reasons::OUT_OF_SPACE, out_of_space(facts.cluster)))
         }
         _ => facts.failures.first().map(|failure| (reasons::APPLY_FAILED, failure.clone())),
@@ -642,7 +645,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::cluster::build::tests::object;
-    use crate::cluster::observed::{Recovery, Report, Set};
+    use crate::cluster::observed::{Claim, Recovery, Report, Set};
     use crate::cluster::step::Wait;
     use crate::cluster::validate::{Limits, validate};
 
@@ -820,7 +823,55 @@ pub(super) mod tests {
                 operator: "",
                 now: Timestamp::UNIX_EPOCH,
             };
-            assert_eq!(status(&facts, &ClusterStatus::default()).conditions[0].reason, shown);
+            let ready = &status(&facts, &ClusterStatus::default()).conditions[0];
+            assert!(ready.reason == shown && ready.message.contains("webhook"), "{ready:?}");
+        }
+    }
+
+    #[test]
+    fn foreign_process_gives_no_cluster_id() {
+        let lost = Recovery { cluster: Id(8), survivor: 0, created_at: Timestamp::UNIX_EPOCH };
+        let live = Pod { is_ready: false, ..outdated().pods[&0].clone() };
+        let terminating = Pod { is_terminating: true, ..live.clone() };
+        let on_lost_node = Pod { node_lost_since: Some(Timestamp::UNIX_EPOCH), ..live.clone() };
+        // Member 0 of cluster 9 responds at the pod's IP address. Without a recovery, the PVC is adopted.
+        for (recovery, member, pod, expected) in [
+            (Some(&lost), Some(Id(7)), &live, Some(Id(8))),
+            (Some(&lost), Some(Id(0)), &live, Some(Id(9))),
+            (Some(&lost), None, &live, Some(Id(9))),
+            (None, Some(Id(7)), &terminating, None),
+            (None, Some(Id(7)), &on_lost_node, None),
+            (None, Some(Id(0)), &on_lost_node, Some(Id(9))),
+            (None, Some(Id(7)), &live, Some(Id(9))),
+        ] {
+            let claim = Claim {
+                uid: String::new(),
+                foreign: None,
+                member,
+                tag: None,
+                is_terminating: false,
+            };
+            let observed = Observed {
+                cluster_id: recovery.map(|it| it.cluster),
+                recovery: recovery.cloned(),
+                claims: [(0, claim)].into(),
+                pods: [(0, pod.clone())].into(),
+                reports: [(0, outdated().reports[&0].clone())].into(),
+                ..Observed::default()
+            };
+            assert_eq!(cluster_id(&observed), expected, "{observed:?}");
+        }
+    }
+
+    #[test]
+    fn foreign_alarm_is_not_reported() {
+        let cluster = validate(&object(), Limits::default());
+        for (id, is_reported) in [(9, true), (8, false)] {
+            let mut observed = outdated();
+            let full = Report { cluster: Id(id), is_full: true, ..observed.reports[&2].clone() };
+            observed.reports.insert(2, full);
+            let ready = &after_ready(&cluster, &observed, &Plan::Settled, 0).conditions[0];
+            assert_eq!(ready.reason == "OutOfSpace", is_reported, "{ready:?}");
         }
     }
 
