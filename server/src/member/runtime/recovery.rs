@@ -197,6 +197,11 @@ pub fn recover(setup: &Setup, progress: &Progress) -> Result<Recovered, RecoverE
     let sealed = opened.store.check_rows(reporter.report.index_file_revision, reporter.sum);
     check_rows(data_dir.state_path(), opened.rows, &report)?;
     sealed.map_err(|fault| failed(data_dir.state_path(), "read", fault))?;
+    if !report.rejected_index_files.is_empty() {
+        // An unreadable file may have the store's revision, and no sum yet. A later start needs that sum to use the file.
+        // The sum is right in any case, because no row follows that revision.
+        opened.store.note_index_file(report.index_file_revision);
+    }
     attach_keys(&key_space, stored.machine.lessor_mut());
     let log = consensus::Recovered {
         hard_state: log.hard_state,
