@@ -188,6 +188,7 @@ impl Graph {
         let outline = self.outline.of_cluster(scope.cluster());
         let id = match (Ranks { graph: self, outline: &outline }).newest()? {
             Ranking::Nothing => return Ok(Err(Head::Nothing)),
+            Ranking::Lost(_) if self.is_settled_without_ranks(&open)? => return Ok(Ok(open)),
             Ranking::Lost(defect) => return Ok(Err(Head::Lost(defect))),
             Ranking::Rivals(ids) => {
                 let reason = match ends_in(ids[1]).any(|end| end.may_be_stale()) {
@@ -227,6 +228,18 @@ impl Graph {
             }
         }
         Ok(Ok([twins, own].concat()))
+    }
+
+    /// Whether all open ends have one state, and one of them has a note.
+    ///
+    /// Retention may delete the note of a slow writer. Ranks ignore notes, so they may then suspect a covered timeline.
+    /// Overruling them is safe: notes cover all other ends, and no open end yields.
+    fn is_settled_without_ranks(&self, open: &[End]) -> Answer<bool> {
+        if open.iter().all(|end| self.sequence(end).is_none()) {
+            return Ok(false);
+        }
+        let verdict = newest(&Archived { graph: self, reads_data: true }, open)?;
+        Ok(matches!(verdict, Verdict::Newest(ends) if ends.len() == open.len()))
     }
 
     /// Names the one state of some ends by an object that has a path, if any has.
