@@ -19,7 +19,6 @@ pub(crate) const MEMBER_EXITED: &str = "MemberExited";
 pub(crate) const MEMBER_UNREACHABLE: &str = "MemberUnreachable";
 pub(crate) const NAME_TAKEN: &str = "NameTaken";
 pub(crate) const OUT_OF_SPACE: &str = "OutOfSpace";
-pub(crate) const PAUSED: &str = "Paused";
 pub(crate) const PEER_URL_CHANGED: &str = "PeerUrlChanged";
 pub(crate) const PROTECTING_QUORUM: &str = "ProtectingQuorum";
 pub(crate) const QUORUM_LOST: &str = "QuorumLost";

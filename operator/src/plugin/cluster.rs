@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition};
+use serde_json::Value;
 
 use super::error::{Result, fail};
 use super::kinds::{Kind as _, WithConditions as _, WithStatus as _};
 use super::kubectl::Kubectl;
+use super::text::ValueExt as _;
 use super::wait::{BRIEF, LONG, OPERATOR, Poll};
 use crate::api::keys::CLUSTER_LABEL;
 use crate::api::reasons;
-use crate::api::v1alpha1::QuorateCluster;
+use crate::api::v1alpha1::{Hold, QuorateCluster};
 
 /// Returns whether a cluster has run, and has no quorum now.
 pub(super) fn is_lost(cluster: &QuorateCluster) -> bool {
@@ -18,7 +20,7 @@ pub(super) fn is_lost(cluster: &QuorateCluster) -> bool {
     has_no_quorum && !id(cluster).is_empty()
 }
 
-/// With these reasons, the operator takes no step until a person acts.
+/// With these reasons, and with that of each [`Hold`], the operator takes no step until a person acts.
 const NEED_A_PERSON: &[&str] = &[
     reasons::ACCESS_DENIED,
     reasons::BOOTSTRAP_FAILED,
@@ -28,7 +30,6 @@ const NEED_A_PERSON: &[&str] = &[
     reasons::DISKS_OF_ANOTHER_CLUSTER,
     reasons::HIBERNATED,
     reasons::NAME_TAKEN,
-    reasons::PAUSED,
     reasons::PEER_URL_CHANGED,
     reasons::RESTORE_FAILED,
     reasons::SPEC_REFUSED,
@@ -89,14 +90,24 @@ pub(crate) fn refresh(kubectl: &Kubectl, earlier: &QuorateCluster) -> Result<Quo
 
 /// Fails if the operator takes no step that restarts a member.
 pub(crate) fn refuse_if_halted(kubectl: &Kubectl, cluster: &QuorateCluster) -> Result<()> {
-    if cluster.spec.paused {
-        return refuse(kubectl, cluster.name(), "paused");
+    if let Some(hold) = cluster.spec.hold() {
+        return refuse(kubectl, cluster.name(), hold.field());
     }
     refuse_if_hibernated(kubectl, cluster)
 }
 
 pub(crate) fn refuse_if_hibernated(kubectl: &Kubectl, cluster: &QuorateCluster) -> Result<()> {
     if cluster.spec.hibernated { refuse(kubectl, cluster.name(), "hibernated") } else { Ok(()) }
+}
+
+/// Fails if a cluster that is created from this manifest would not start. `subject` names that cluster in the error.
+pub(crate) fn require_start(manifest: &Value, subject: &str) -> Result<()> {
+    let fields = || Hold::ALL.iter().map(|hold| hold.field()).chain(["hibernated"]);
+    if fields().any(|field| manifest.is_set(&format!("/spec/{field}"))) {
+        let paths: Vec<String> = fields().map(|field| format!("spec.{field}")).collect();
+        return fail(format!("{subject} must start; remove {} from the file", paths.join(" and ")));
+    }
+    Ok(())
 }
 
 fn refuse(kubectl: &Kubectl, name: &str, field: &str) -> Result<()> {
@@ -148,7 +159,9 @@ pub(crate) fn settling(cluster: &QuorateCluster, pods: &[Pod]) -> Poll<()> {
     if has_all && (cluster.is("Ready") || is_only_full) {
         return Poll::Done(());
     }
-    for (listed, patience) in [(NEED_A_PERSON, BRIEF), (MAY_PASS, LONG)] {
+    let holds = Hold::ALL.iter().map(|hold| hold.reason());
+    let need_a_person: Vec<&str> = NEED_A_PERSON.iter().copied().chain(holds).collect();
+    for (listed, patience) in [(&need_a_person[..], BRIEF), (MAY_PASS, LONG)] {
         let mut conditions = ["Ready", "Progressing"].iter().filter_map(|it| cluster.condition(it));
         if let Some(found) = conditions.find(|it| listed.contains(&it.reason.as_str())) {
             return Poll::Blocked(format!("{}: {}", found.reason, found.message), patience);

@@ -8,6 +8,7 @@
 //!   `compat/api/`, and make the original `pub(crate)`. `.ci/semver` fails if you forget that.
 //! - Regenerate the CRDs and the reference, as `CONTRIBUTING.md` says. A field at the top of a cluster's spec also goes
 //!   into `charts/quorate/values.schema.json`, or Helm refuses it.
+//! - A field that stops the operator's steps, as `paused` does, also needs a variant of `Hold`.
 //! - An enum never gains a value, because the operator of an older release could not read the object after a rollback.
 //!   Add a field instead.
 //! - The hash of `PodSettings` and `Config` decides whether members restart, and other hashes decide whether a Job
@@ -18,6 +19,7 @@ mod bootstrap;
 mod cluster;
 mod cluster_status;
 mod encryption;
+mod hold;
 mod kind;
 mod metadata;
 mod pods;
@@ -31,4 +33,4 @@ pub use self::{
     backup::*, bootstrap::*, cluster::*, cluster_status::*, pods::*, restore::*, schedule::*,
     security::*, user::*,
 };
-pub(crate) use self::{encryption::*, metadata::*, quota::*};
+pub(crate) use self::{encryption::*, hold::*, metadata::*, quota::*};

@@ -20,7 +20,7 @@ use crate::cluster::observed::{Member, Observed, Ordinal};
 
 /// Returns the pods that leave the Service: the pods of removed members, and the pod of the next one.
 pub(crate) fn departing(cluster: &Cluster, observed: &Observed) -> BTreeSet<Ordinal> {
-    if !observed.has_quorum || cluster.spec.paused {
+    if !observed.has_quorum || cluster.spec.hold().is_some() {
         return BTreeSet::new();
     }
     let last = observed.voters().filter_map(|member| member.ordinal).max();

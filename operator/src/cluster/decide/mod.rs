@@ -4,7 +4,7 @@
 //!
 //! | situation | result |
 //! |---|---|
-//! | the spec says `paused`, or another operator process is taking a step | wait |
+//! | the spec has a [`Hold`] like `paused`, or another operator process is taking a step | wait |
 //! | a restore under the same name has its data | a step of `restore` (earlier steps run beside those below) |
 //! | members deny the operator | wait, unless the cluster is new and switches to TLS |
 //! | the next PVC would get an outdated size or owner | recreate the StatefulSet |
@@ -35,7 +35,7 @@ use super::desired::DesiredMembers;
 use super::observed::{Observed, Set};
 use super::secure::progress::{Progress, blocked};
 use crate::api::reasons;
-use crate::api::v1alpha1::{Phase, RestoreStatus};
+use crate::api::v1alpha1::{Hold, Phase, RestoreStatus};
 pub use crate::compat::cluster::decide::{Decision, decide};
 
 /// The time after which a recorded step has certainly ended: the timeouts of the status write and of the step, plus a
@@ -76,8 +76,8 @@ pub(crate) fn next_step(
     let (next, restore) =
         Rules { cluster, observed, state, has_certificates: has_files, now }.next();
     let only = |plan, restore| Choice { plan, preparation: None, restore };
-    if cluster.spec.paused {
-        return only(Plan::Wait(Wait::Paused), restore.map(paused));
+    if let Some(hold) = cluster.spec.hold() {
+        return only(Plan::Wait(Wait::Held(hold)), restore.map(|status| held(status, hold)));
     }
     // The other process recorded the time by its own clock, which may be ahead of ours. So compare the absolute value.
     let is_recent = |since| now.duration_since(since).abs() < STEP_TIME_MAX;
@@ -93,9 +93,10 @@ pub(crate) fn next_step(
     }
 }
 
-fn paused(mut status: RestoreStatus) -> RestoreStatus {
+/// Returns the status of a restore that cannot go on during a hold.
+fn held(mut status: RestoreStatus, hold: Hold) -> RestoreStatus {
     if !status.phase.is_final() {
-        "the restore goes on once `paused` is false".clone_into(&mut status.message);
+        status.message = format!("the restore goes on once `{}` is false", hold.field());
     }
     if status.phase == Phase::Restoring {
         status.phase = Phase::Pending;

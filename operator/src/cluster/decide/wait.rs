@@ -5,6 +5,7 @@ use crate::api::keys::{
 };
 use crate::api::reasons;
 use crate::api::v1alpha1::BootstrapPhase::{self, Failed, InDoubt};
+use crate::api::v1alpha1::Hold;
 use crate::cluster::desired::Cluster;
 use crate::cluster::inventory::FORMER_UID;
 use crate::cluster::observed::{Disk, Id, Ordinal};
@@ -50,8 +51,8 @@ pub(crate) enum Wait {
         from: Ordinal,
         to: Ordinal,
     },
-    /// The spec says `paused: true`.
-    Paused,
+    /// The spec says `paused: true`, or sets another [`Hold`].
+    Held(Hold),
     /// Another operator process has just taken a step.
     OtherOperator,
     /// PVCs of an earlier cluster with the same name exist.
@@ -163,7 +164,7 @@ impl Wait {
             Self::CopiedVolumes { .. } | Self::CopiedClaims { .. } => reasons::COPIED_VOLUMES,
             Self::Exited { .. } => reasons::MEMBER_EXITED,
             Self::Connection { .. } => reasons::WAITING_FOR_PEERS,
-            Self::Paused => reasons::PAUSED,
+            Self::Held(hold) => hold.reason(),
             Self::OtherOperator => "OtherOperator",
             Self::ForeignClaims { .. } => reasons::DISKS_OF_ANOTHER_CLUSTER,
             Self::Controller | Self::Pod { .. } => "WaitingForPod",
@@ -185,7 +186,7 @@ impl Wait {
     /// The status and the Events treat a wait only by its class, so a new wait needs no change there.
     pub(crate) fn class(&self) -> Class {
         match self {
-            Self::Paused => Class::Held,
+            Self::Held(_) => Class::Held,
             Self::ForeignClaims { .. }
             | Self::NameTaken
             | Self::CopiedClaims { .. }
@@ -243,7 +244,9 @@ impl Wait {
             Self::NameTaken => format!(
                 "the StatefulSet {cluster} belongs to something else; delete it, or choose another name"
             ),
-            Self::Paused => "the spec says paused; members are watched but not changed".to_owned(),
+            Self::Held(hold) => {
+                format!("the spec says {}; members are watched but not changed", hold.field())
+            }
             Self::OtherOperator => "another operator process is taking a step".to_owned(),
             Self::ForeignClaims { uid } => foreign_claims(cluster, namespace, uid),
             Self::CopiedClaims { uid, from } => {

@@ -6,7 +6,7 @@ use std::fmt;
 
 use super::validate::Cluster;
 use crate::api::reasons;
-use crate::api::v1alpha1::Snapshot;
+use crate::api::v1alpha1::{Hold, Snapshot};
 pub use crate::cluster::decide::step::RestoreStep;
 use crate::cluster::observed::{Disk, Id, Ordinal};
 
@@ -192,13 +192,15 @@ pub enum Wait {
     },
 }
 
-/// Converts between a released enum and the complete enum, which has these variants and maybe more.
+/// Converts between a released enum and the complete enum, which has these variants and maybe more. After `;` follows a
+/// released variant that has another name in the complete enum.
 macro_rules! same_variants {
-    ($name:ident: $($variant:ident $({ $($field:ident),* })?),*) => {
+    ($name:ident: $($variant:ident $({ $($field:ident),* })?),* $(; $old:ident = $($new:tt)+)?) => {
         impl $name {
             fn complete(&self) -> complete::$name {
                 match self.clone() {
                     $(Self::$variant $({ $($field),* })? => complete::$name::$variant $({ $($field),* })?,)*
+                    $(Self::$old => complete::$name::$($new)+,)?
                 }
             }
 
@@ -206,6 +208,7 @@ macro_rules! same_variants {
             fn released(complete: complete::$name) -> Result<Self, complete::$name> {
                 match complete {
                     $(complete::$name::$variant $({ $($field),* })? => Ok(Self::$variant $({ $($field),* })?),)*
+                    $(complete::$name::$($new)+ => Ok(Self::$old),)?
                     later => Err(later),
                 }
             }
@@ -222,11 +225,11 @@ same_variants!(Step:
 
 same_variants!(Wait:
     Backup { name }, Restoring, RestoreFailed { reason }, Forming, SpecRefused, NameTaken, CopiedClaims { uid,
-    from }, CopiedVolumes { cluster, from }, Exited { ordinal, id, disk }, Connection { from, to }, Paused,
+    from }, CopiedVolumes { cluster, from }, Exited { ordinal, id, disk }, Connection { from, to },
     OtherOperator, ForeignClaims { uid }, Controller, Pod { ordinal }, Disk { ordinal },
     UnknownLearner { id }, Unreachable { ordinal }, DeletedDisk { ordinal }, Learner { ordinal },
     Updated { ordinal }, Quorum { ordinal }, PeerUrl { ordinal }, AllDisksLost, NoQuorum { lost_cluster },
-    Survivor { ordinal }, Security { reason, message, needs_help });
+    Survivor { ordinal }, Security { reason, message, needs_help }; Paused = Held(Hold::Paused));
 
 impl Plan {
     /// Turns a later step or wait into [`Wait::Security`], the only released variant with a free text.

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::source::Survey;
 use crate::api::yaml;
+use crate::plugin::cluster::require_start;
 use crate::plugin::error::{Result, fail};
 use crate::plugin::text::ValueExt as _;
 
@@ -26,11 +27,8 @@ pub(super) fn parse_manifest(text: &str, name: &str) -> Result<Value> {
         fail(format!("--filename names the cluster {}, not {name}", manifest.name()))
     } else if !manifest.at("/spec/bootstrap").is_null() {
         fail("the import sets spec.bootstrap; remove that field from the file")
-    } else if manifest.is_set("/spec/paused") || manifest.is_set("/spec/hibernated") {
-        fail(
-            "the imported cluster must start; remove spec.paused and spec.hibernated from the file",
-        )
     } else {
+        require_start(&manifest, "the imported cluster")?;
         Ok(manifest)
     }
 }

@@ -24,11 +24,7 @@ pub(super) fn create(kubectl: &Kubectl, options: &Options) -> Result<()> {
         .map_err(|error| error.within(&format!("the cluster {name} does not exist")))?;
     let chosen = search.manifest(name)?;
     let manifest = chosen.cloned().unwrap_or_else(|| default_cluster(name));
-    if manifest.is_set("/spec/paused") || manifest.is_set("/spec/hibernated") {
-        return fail(
-            "the cluster must start; remove spec.paused and spec.hibernated from the file",
-        );
-    }
+    cluster::require_start(&manifest, "the cluster")?;
     // Disks outrank backups.
     let selector = cluster::selector(name);
     if !kubectl.list::<PersistentVolumeClaim>(&selector)?.is_empty() {

@@ -170,7 +170,8 @@ impl Facts<'_> {
         // Keep the Job.
         let due_in = result.as_ref().map_or(Duration::ZERO, |result| self.due_in(result));
         let (action, pause) = match (check, current) {
-            _ if self.cluster.spec.paused => (None, None),
+            // During a hold the operator starts and deletes no pod, not even a check. The last result expires as usual.
+            _ if self.cluster.spec.hold().is_some() => (None, None),
             (Some(_), Some(check)) if !is_recorded => (None, Some(self.poll_interval(check))),
             (Some(_), _) => (Some(Action::Delete), Some(WHILE_CHECKING)),
             (None, _) if self.has_old_image() || self.cluster.spec.hibernated => (None, None),
@@ -314,7 +315,7 @@ impl Facts<'_> {
 
     /// Returns why the cluster's new writes do not reach the target.
     fn standstill(&self) -> Option<(Reason, String)> {
-        if self.cluster.spec.hibernated && !self.cluster.spec.paused {
+        if self.cluster.spec.hibernated && self.cluster.spec.hold().is_none() {
             return None;
         }
         if let Some(schedule) = self.running().next() {
