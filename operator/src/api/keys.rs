@@ -28,7 +28,8 @@ pub const ROTATE_CA: &str = "quorate.io/rotate-ca";
 pub const ADOPT_CLAIMS: &str = "quorate.io/adopt-claims";
 /// Adopts the PVCs that were copied from the cluster with this UID, and makes them an independent cluster.
 pub const SEPARATE_COPY: &str = "quorate.io/separate-copy";
-/// Restores a backup under the same name, if the cluster has the ID that the value names. The restored PVC has a copy.
+/// Restores a backup under the same name, if the cluster has the ID that the value names. The operator repeats the
+/// annotation on the PVC into which it restores.
 pub const RESTORE: &str = "quorate.io/restore";
 /// Chooses the backup for `bootstrap.fromNewest`. The value is `UID/ID` or `UID/empty`, with the UID of this cluster.
 pub(crate) const START_FROM: &str = "quorate.io/start-from";
@@ -37,7 +38,8 @@ pub(crate) const ACCEPT_BOOTSTRAP: &str = "quorate.io/accept-bootstrap";
 
 // --- Requests: annotations that you set on a QuorateBackup ---
 
-/// With the value `true`, the schedule of this backup deletes its file and then its record. Inherited backups stay.
+/// With the value `true`, the schedule of this backup deletes its file and then its record. The annotation has no effect
+/// on a backup with `status.inherited`, whose record was restored or copied from elsewhere.
 pub(crate) const DELETE: &str = "quorate.io/delete";
 
 // --- Requests: annotations that you set on a Secret ---
@@ -65,7 +67,7 @@ pub const PEER_TLS_LABEL: &str = "quorate.io/peer-tls";
 pub const CLIENT_CERT_LABEL: &str = "quorate.io/client-cert";
 /// On a member's pod: `false` while the client Service leaves out the member for its slow disk or its removal, otherwise `true`.
 pub(crate) const SERVING_LABEL: &str = "quorate.io/serving";
-/// On a member's pod: the time at which [`SERVING_LABEL`] became `false`.
+/// On a member's pod: the time at which its label `quorate.io/serving` became `false`.
 pub(crate) const LEFT_SERVICE_ANNOTATION: &str = "quorate.io/left-service";
 /// On Jobs and backups: the schedule that made them.
 pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
@@ -98,9 +100,11 @@ pub const IMPORT: &str = "quorate.io/import";
 pub(crate) const CREATED_BY_RESTORE: &str = "quorate.io/created-by-restore";
 /// On the StatefulSet: the annotations of the cluster that shape its pods, as JSON.
 pub(crate) const COPY: &str = "quorate.io/cluster-annotations";
-/// On the StatefulSet: the template that worked, while the set carries a new one for one pod.
+/// On the StatefulSet: the last pod template that all members ran. During a rolling update, the operator puts this
+/// template back between restarts, so that a pod that is deleted by accident does not get untested settings.
 pub const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
-/// On the StatefulSet: the size, owner and `commonMetadata` for which it was recreated. A webhook that rounds sizes then causes no loop.
+/// On the StatefulSet: the PVC size, owner and `commonMetadata` for which the operator recreated it. Without this record,
+/// a webhook that rounds the size would make the operator recreate the StatefulSet again and again.
 pub(crate) const PURPOSE: &str = "quorate.io/recreated-for";
 /// On a member's pod: the version of the quota file. The change makes the kubelet update that file at once.
 pub(crate) const QUOTA_VERSION: &str = "quorate.io/quota-version";
@@ -140,8 +144,8 @@ pub(crate) const COMMON_VERSION: &str = "quorate.io/common-version";
 pub(crate) const ORIGIN: &str = "quorate.io/origin";
 /// On a backup: its final status as JSON. A restore keeps annotations, but drops the status.
 pub(crate) const RESULT: &str = "quorate.io/result";
-/// On a backup: the archive in its target of which it is a base. The schedule may have another archive, or none, when
-/// the backup is deleted.
+/// On a backup: the archive whose changes continue this snapshot. A deletion of the backup must consider that archive,
+/// even if the schedule has since begun another archive, or has none.
 pub(crate) const ARCHIVE: &str = "quorate.io/archive";
 /// On a schedule's Job and its backup: a hash of the user's settings that shaped the Job.
 pub(crate) const SETTINGS: &str = "quorate.io/settings";
@@ -154,7 +158,8 @@ pub(crate) const TARGET: &str = "quorate.io/target";
 pub(crate) const SCRATCH: &str = "quorate.io/scratch-mib";
 /// On an archiver's pod: the resource version of the Secret with its key. A change restarts the archiver.
 pub(crate) const KEY_VERSION: &str = "quorate.io/key-version";
-/// On an archiver: its pod was refused with a writable root file system, so the pod has an `emptyDir`.
+/// On an archiver: an admission policy has refused its pod, or has made the root file system read-only. So the operator
+/// now gives the pod a read-only root, and an `emptyDir` for its temporary files.
 pub(crate) const READ_ONLY_ROOT: &str = "quorate.io/read-only-root";
 
 // --- Ports ---

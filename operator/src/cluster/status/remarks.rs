@@ -12,7 +12,7 @@ use crate::values::{bytes, quantity};
 
 /// A volume must hold two state stores of up to twice the quota each, the WAL and a reserve. See
 /// `docs/capacity.md#disk`.
-const QUOTAS_PER_VOLUME: u64 = 5;
+pub(crate) const QUOTAS_PER_VOLUME: u64 = 5;
 
 /// Texts that only extend the messages of the conditions.
 #[derive(Default)]

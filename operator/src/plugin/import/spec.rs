@@ -4,14 +4,13 @@ use serde_json::{Value, json};
 
 use super::source::Survey;
 use crate::api::yaml;
+use crate::cluster::status::remarks::QUOTAS_PER_VOLUME;
 use crate::plugin::cluster::require_start;
 use crate::plugin::error::{Result, fail};
 use crate::plugin::text::ValueExt as _;
 
 const GIB: u64 = 1 << 30;
 const QUOTA_GIB_DEFAULT: u64 = 2;
-/// A volume holds two state stores, the WAL and a reserve.
-const VOLUME_PER_QUOTA: u64 = 4;
 pub(crate) const SIZE_DEFAULT: &str = "8Gi";
 
 /// Returns the spec of a manifest's only object, with its labels and annotations.
@@ -75,7 +74,7 @@ pub(super) fn additions(
     let quota_gib = doubled_gib(source);
     if quota_gib > QUOTA_GIB_DEFAULT {
         default("config", "quotaBytes", json!(format!("{quota_gib}Gi")));
-        default("storage", "size", json!(format!("{}Gi", VOLUME_PER_QUOTA * quota_gib)));
+        default("storage", "size", json!(format!("{}Gi", QUOTAS_PER_VOLUME * quota_gib)));
     }
     Ok(patch)
 }
@@ -101,6 +100,10 @@ mod tests {
         let source = Survey { size_bytes: 3 << 30, ..Survey::default() };
         let patch = additions(&json!({"storage": {"size": "99Gi"}}), &source, None).unwrap();
         assert_eq!(patch, json!({"config": {"quotaBytes": "6Gi"}}));
+
+        // The manual asks for volumes of five times the quota.
+        let patch = additions(&json!({}), &source, None).unwrap();
+        assert_eq!(patch, json!({"config": {"quotaBytes": "6Gi"}, "storage": {"size": "30Gi"}}));
     }
 
     #[test]
