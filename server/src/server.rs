@@ -449,9 +449,9 @@ fn log_recovery(setup: &Setup, report: &Report) {
         tracing::warn!(
             lost_cluster_id = format_args!("{left:x}"),
             cluster_id = format_args!("{:x}", setup.cluster_id),
-            "left the lost cluster, and started a new one with all data of this member; now remove \
-             --force-new-cluster from its flags, and add each other member with `etcdctl member add`, an empty data \
-             directory and --join"
+            "left the lost cluster, and started a new one with all data of this member; if its flags have \
+             --force-new-cluster, remove that flag now; add each other member with `etcdctl member add`, an empty \
+             data directory and --join"
         );
     }
     tracing::info!(

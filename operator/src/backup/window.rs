@@ -63,13 +63,14 @@ impl Gap {
         })
     }
 
-    /// Names the usual cause, briefly, because the text is a column of `kubectl get`.
+    /// Names the usual causes, because the archiver does not report the actual one. The text is a column of `kubectl get`.
     ///
-    /// No watch reports a change of users, so the archiver begins a new timeline from a new base, as it does after a
-    /// restore. Within a timeline, it cannot tell the time of a change that happened while it or its member restarted.
+    /// No watch reports a change of users, so the archiver begins a new timeline from a new base. It does the same after
+    /// a restore, and after a compaction of revisions that it had not read.
+    /// Within a timeline, it cannot tell the time of a change that happened while it or its member restarted.
     pub(super) fn describe(&self) -> String {
         let cause = match self.begins_timeline {
-            true => "as from a change of users",
+            true => "as from changed users, a restore or a compaction",
             false => "as from a restart",
         };
         format!("{} s after {:.0}, {cause}", self.length_s, self.from)
@@ -246,7 +247,7 @@ mod tests {
         let [roll, user] = &found[..] else { panic!("{found:?}") };
         assert!(roll.starts_with("1 s after 1970-01-01T00:00:10Z, as from a restart"), "{roll}");
         assert!(
-            user.starts_with("3 s after 1970-01-01T00:00:20Z, as from a change of users"),
+            user.starts_with("3 s after 1970-01-01T00:00:20Z, as from changed users"),
             "{user}"
         );
     }

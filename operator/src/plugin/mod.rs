@@ -62,8 +62,10 @@ enum Command {
     /// Restarts the members one at a time, and waits until all pods are new.
     Restart(Named),
     /// Saves a backup to the target of the cluster's schedule.
+    #[command(after_help = "Example:\n  kubectl quorate backup demo --backup-name before-upgrade")]
     Backup(backup::Options),
     /// Lists the snapshots and archives in the targets of a cluster, also after the loss of its objects.
+    #[command(after_help = "Example:\n  kubectl quorate backups demo")]
     Backups(targets::Options),
     /// Runs `quorate ctl` in a member's pod, as root.
     Ctl {
@@ -76,14 +78,21 @@ enum Command {
     /// Opens the read-only console in a browser. The console runs in a member's pod, as root.
     Console(console::Options),
     /// Restores a backup or a point in time under the same name. Creates the cluster if it does not exist.
+    #[command(
+        after_help = "Example:\n  kubectl quorate restore demo --to-time 2026-03-01T14:29:59Z"
+    )]
     Restore(restore::Options),
     /// Lists the revisions in the cluster's archive, or its bursts of deletes.
+    #[command(after_help = "Example:\n  kubectl quorate history demo --bursts --from 2h")]
     History(undo::HistoryOptions),
     /// Brings back a deleted key, prefix or Kubernetes namespace. Writes only with --yes.
+    #[command(after_help = "Example:\n  kubectl quorate undelete demo /app/ --prefix --since 20m")]
     Undelete(undo::UndeleteOptions),
     /// Puts keys back to an earlier revision or time. Writes only with --yes.
+    #[command(after_help = "Example:\n  kubectl quorate revert demo /app/config --to-time 10m")]
     Revert(undo::RevertOptions),
     /// Creates a cluster from a running etcd, with its revisions, leases and users.
+    #[command(after_help = "Example:\n  kubectl quorate import demo --from http://etcd:2379")]
     Import(import::Options),
     /// Saves objects, Events, logs and metrics in one archive, without Secrets, keys or values.
     Report(report::Options),
@@ -190,6 +199,18 @@ mod tests {
         for (line, name) in [("p restart qc demo", "demo"), ("p restart qc", "qc")] {
             let parsed = parse(&Vec::from_iter(line.split(' ').map(OsString::from))).unwrap();
             assert!(matches!(parsed.command, Command::Restart(named) if named.name == name));
+        }
+    }
+
+    #[test]
+    fn backup_and_undo_commands_show_a_valid_example() {
+        let plugin = Args::command();
+        for name in ["backup", "backups", "restore", "history", "undelete", "revert", "import"] {
+            let help = plugin.find_subcommand(name).unwrap().get_after_help().unwrap().to_string();
+            let example = help.strip_prefix("Example:\n  kubectl ").unwrap();
+            let words: Vec<&str> = example.split(' ').collect();
+            assert_eq!(words[1], name);
+            assert!(Args::try_parse_from(words).is_ok(), "{help}");
         }
     }
 

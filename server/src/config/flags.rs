@@ -160,6 +160,11 @@ pub(crate) fn member_args() -> impl Iterator<Item = Arg> {
     FLAGS.iter().map(Flag::arg)
 }
 
+/// Returns the name of each flag of a member, and the name of its environment variable.
+pub(crate) fn member_variables() -> impl Iterator<Item = (&'static str, String)> {
+    FLAGS.iter().map(|flag| (flag.name, flag.variable()))
+}
+
 /// Returns whether the member flag with this name needs a value, or `None` if there is no such flag.
 pub(crate) fn takes_value(name: &str) -> Option<bool> {
     Flag::named(name).map(|flag| !flag.is_switch())

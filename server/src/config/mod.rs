@@ -52,7 +52,7 @@ pub use checks::REQUEST_BYTES_MAX;
 pub use cluster::{InitialCluster, InitialMember, added_member_id};
 pub(crate) use cluster::{Members, parse_members};
 pub(crate) use first_start::{FirstStart, MemberSource, RegistryConfig, SrvConfig};
-pub(crate) use flags::{member_args, takes_value, unsupported_flags_help};
+pub(crate) use flags::{member_args, member_variables, takes_value, unsupported_flags_help};
 pub use http::{AllowList, HttpConfig};
 pub use jwt::{Claims, Jwt};
 pub(crate) use quotas::{Quota, QuotaFile, QuotaSource};

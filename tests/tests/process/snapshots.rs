@@ -71,6 +71,15 @@ fn damaged_snapshot_is_refused() -> Outcome {
     let output = succeed(command.arg("--name=a").current_dir(server.folder()))?;
     ensure!(output.contains("\n  quorate --name=a --data-dir='new dir'\n"), "{output}");
 
+    // The command also has the settings from the environment, except a password.
+    let mut command = Command::new(&program.path);
+    command.args(["snapshot", "restore", "good", "--name=a"]).env("ETCD_DATA_DIR", "other dir");
+    let output = succeed(command.env("ETCD_DISCOVERY_PASSWORD", "x").current_dir(server.folder()))?;
+    ensure!(output.contains("\n  ETCD_DATA_DIR='other dir' quorate --name=a\n"), "{output}");
+
+    let ended = run("history", "good")?;
+    ensure!(ended.code == Some(1) && ended.text.contains("such as a snapshot"), "{}", ended.text);
+
     let mut command = Command::new(&program.path);
     command.args(["snapshot", "restore", "good", "--to-time=10m", "--data-dir=earlier"]);
     let ended = run_to_end(command.current_dir(server.folder()), COMMAND_DEADLINE)?;

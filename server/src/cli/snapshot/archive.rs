@@ -30,6 +30,8 @@ const TIMELINE: &str = "timeline";
 /// The reason why a snapshot takes none of these flags, with the remedy.
 const ONE_MOMENT: &str = "a snapshot holds one moment only, so --to-time, --to-revision and --timeline need an \
                           archive; leave them out to restore the snapshot as it was saved";
+const NO_ARCHIVE: &str = "it is a single file, such as a snapshot, but an archive is a directory that `quorate snapshot \
+                          follow` writes; give a directory or the URL of a prefix";
 
 pub(super) fn flag(help: &'static str) -> Arg {
     Arg::new("archive").long("archive").value_name("ARCHIVE").help(help)
@@ -86,11 +88,13 @@ pub(super) fn of_target(location: &Location, args: &ArgMatches) -> Result<Archiv
 }
 
 pub(super) fn at(location: &Location, args: &ArgMatches) -> Result<Archive, CommandError> {
-    let is_wrong =
-        matches!(location, Location::File(path) if path.is_file() || path.as_os_str().is_empty());
-    let archive = match is_wrong {
-        true => Err(ArchiveError::Refused("give a directory or the URL of a prefix".to_owned())),
-        false => Archive::at(location, keyring(args)?),
+    let refused = |reason: &str| Err(ArchiveError::Refused(reason.to_owned()));
+    let archive = match location {
+        Location::File(path) if path.is_file() => refused(NO_ARCHIVE),
+        Location::File(path) if path.as_os_str().is_empty() => {
+            refused("give a directory or the URL of a prefix")
+        }
+        _ => Archive::at(location, keyring(args)?),
     };
     archive.map_err(failed("use", location))
 }

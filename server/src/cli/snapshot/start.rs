@@ -3,6 +3,7 @@
 //! A restore takes the flags of a member, and also flags of its own, such as `--bump-revision`. A member refuses the
 //! latter, so the command repeats only the former.
 
+use std::collections::HashMap;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
@@ -32,13 +33,23 @@ pub(super) fn say_restored(
     say(
         "Start the member with this command. Add any flags that it still lacks, such as listen URLs or TLS:",
     )?;
-    say(&format!("  {}", start_command(args)))?;
+    say(&format!("  {}{}", assignments(), start_command(args)))
+}
 
-    // A member refuses a flag beside its variable, so the command cannot repeat the variables as flags.
-    if variables().any(|(name, _)| name.starts_with("ETCD_")) {
-        say("Give the member the same ETCD_* variables as this restore.")?;
+/// Returns the environment variables that have set a member's flags, as assignments that precede a command.
+///
+/// Without them, a member that is started in another shell would create an empty store in the default directory. They
+/// cannot become flags, because a member refuses a flag whose variable is set too.
+fn assignments() -> String {
+    let set: HashMap<String, String> = variables().filter(|(_, value)| !value.is_empty()).collect();
+    let mut assignments = String::new();
+    for (flag, variable) in config::member_variables() {
+        if let Some(value) = set.get(&variable).filter(|_| !UNREPEATED.contains(&flag)) {
+            let word = shell_word(value.as_bytes()).expect("a variable cannot contain a NUL");
+            assignments.push_str(&format!("{variable}={word} "));
+        }
     }
-    Ok(())
+    assignments
 }
 
 /// Returns a line for a shell, with each flag of a member that the user has typed.

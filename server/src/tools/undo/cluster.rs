@@ -260,7 +260,8 @@ impl<'a> Cluster<'a> {
         let mut heard_at = Instant::now();
         while heard_at.elapsed() < patience {
             let Ok(response) = timeout(PROGRESS_INTERVAL, responses.message()).await else {
-                // A full queue has such a request already.
+                // A watch is silent while no selected key changes, so ask how far it has got. If the queue is full, an
+                // earlier progress request still waits there, and this one is not needed.
                 let _ = requests
                     .try_send(request(RequestUnion::ProgressRequest(WatchProgressRequest {})));
                 continue;

@@ -174,8 +174,16 @@ impl Reader {
 
 /// Logs where the archiver continues the archive, and whether its absence leaves a gap.
 ///
-/// If the cluster does not continue the archive, the archiver logs the reason for the new timeline instead.
+/// If the cluster does not continue the archive, the archiver logs the reason when it begins the new timeline. A
+/// compaction also gets a warning here, because it has destroyed revisions that the archiver had yet to read.
 fn log_resumption(opening: &Opening) {
+    if matches!(opening.continued, Err(Reason::Compacted)) {
+        tracing::warn!(
+            restorable_again_from = opening.snapshot.identity.revision,
+            "the cluster has compacted its history beyond the end of the archive; the revisions in this gap cannot be \
+             restored"
+        );
+    }
     let Ok(tip) = &opening.continued else { return };
     let after_revision = tip.chunk.last;
     let missed_revisions = opening.snapshot.identity.revision - after_revision;

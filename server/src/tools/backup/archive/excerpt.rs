@@ -56,7 +56,7 @@ impl Snapshot {
             }
             let corrupt = || self.image.damaged(format!("row {key:?} cannot be read"));
             let row = stored::decode(&bytes).ok_or_else(corrupt)?;
-            // An empty row marks only a bumped revision.
+            // A restore with `--bump-revision` stores a row without content, to raise the revision. It belongs to no key.
             if !bytes.is_empty() && (excerpt.is_selected)(&row.key) {
                 (excerpt.take)(Event {
                     key: row.key.clone(),

@@ -82,7 +82,7 @@ impl Keys {
         let ttls: HashMap<i64, i64> = read_lease_ttls(image)?.into_iter().collect();
         let mut records = image.records("key");
         while let Some((key, bytes)) = records.next_record()? {
-            // An empty row marks only a bumped revision.
+            // A restore with `--bump-revision` stores a row without content, to raise the revision. It belongs to no key.
             if bytes.is_empty() {
                 continue;
             }

@@ -112,7 +112,8 @@ pub(super) fn is_name(text: &str) -> bool {
 }
 
 fn is_http_url(text: &str) -> bool {
-    // A request passes through both parsers.
+    // `object_store` parses the URL of each request with both the `http` and the `url` crate. They accept different
+    // texts, so a URL that only one of them refuses would pass here, and then fail in every request.
     text.parse::<http::Uri>().is_ok_and(|uri| matches!(uri.scheme_str(), Some("http" | "https")))
         && url::Url::parse(text).is_ok()
 }

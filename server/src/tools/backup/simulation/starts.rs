@@ -72,7 +72,8 @@ impl Model<'_> {
         let is_hidden = match file {
             Some(file) if is_plain(file) && is_plain(later) => time_ms(later) <= time_ms(file),
             _ if !file.is_some_and(is_plain) && !is_plain(later) => false,
-            // The manual: an archive's times have a tolerance.
+            // An archiver records when it saw a revision, which may be `LAG_MS` after the commit. So if one of the two
+            // backups is an archive, the manual promises to notice only a rollback that their times show by more.
             Some(file) => time_ms(later) <= time_ms(file) + LAG_MS || !self.has_true_clocks(),
             None => {
                 let mut own = self.objects.iter().filter(|object| object.cluster == later.cluster);

@@ -114,7 +114,7 @@ impl LiveKeys {
             if row_key.revision().main > revision {
                 break;
             }
-            // An empty row marks only a bumped revision.
+            // A restore with `--bump-revision` stores a row without content, to raise the revision. It belongs to no key.
             if !row.is_empty() {
                 let corrupt = || image.damaged(format!("row {row_key:?} cannot be read"));
                 let key = stored::key(&row).ok_or_else(corrupt)?;
