@@ -29,8 +29,13 @@ from security import OPERATOR
 
 CHART = TOP / "charts" / "quorate-operator"
 ALERTS = CHART / "monitoring" / "alerts.yaml"
-# These metrics exist only with a backup schedule, after the operator process has taken a step, or during an alarm.
-OPTIONAL_METRICS = ("quorate_backup_", "quorate_operator_steps_total", "etcd_debugging_server_alarms")
+# Each of these metrics exists only with something that the cluster `demo` may lack.
+OPTIONAL_METRICS = (
+    "quorate_backup_",  # a backup schedule
+    "quorate_cluster_recoverable",  # bootstrap.fromNewest
+    "quorate_operator_steps_total",  # a step of this operator process
+    "etcd_debugging_server_alarms",  # an alarm
+)
 
 
 def operator_pods():

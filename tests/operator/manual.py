@@ -135,7 +135,12 @@ def follow_checklist(reader: Reader, s3_url: str) -> None:
     kubectl("wait", "--for=condition=Enforced", "--timeout=110s", "qu/shop", "qq/shop")
     ctl(NAME, "put", "color", "red")
     reader.save("restored.yaml", "name: restored", {"spec:\n": "spec:\n  replicas: 1\n"})
-    check("color" in reader.run_block("restored.yaml").split(), "the rehearsal lacks the key")
+    # The checklist deletes its second cluster at the end, so the commands of the other page run in between.
+    listing = "--keys-only --limit 10\n"
+    reading = only(reader.scripts, "restored -- get color")
+    reader.unused -= set(reading.splitlines())
+    words = reader.run_block("restored.yaml", {listing: f"{listing}{reading}\n"}).split()
+    check(words.count("color") == 2 and "red" in words, f"the rehearsal lacks the key: {words}")
 
 
 def restore_from_archive(reader: Reader) -> None:
