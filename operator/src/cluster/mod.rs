@@ -14,6 +14,9 @@
 //!
 //! `state` has the values that pass between the phases, and `manifests` builds the objects that they write. The
 //! operator stops reconciling a settled cluster, and only monitors it in `idle`. `quotas` is a separate reconcile.
+//!
+//! The header of [`crate::api::v1alpha1`] says how to add a field to the spec. A new reason to wait is a variant of
+//! [`Wait`].
 
 mod apply;
 mod children;

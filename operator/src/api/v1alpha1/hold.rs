@@ -1,7 +1,8 @@
 //! The fields of a cluster's spec by which a user tells the operator to leave the members alone.
 //!
 //! The decision, the Service, the forecast and the plugin must agree on whether a cluster is held. So they all ask
-//! [`ClusterSpec::hold`], and a new hold needs only its field and a variant here.
+//! [`ClusterSpec::hold`], and a new hold needs no change in them: add its field to the spec, and its variant to
+//! [`Hold`] and [`Hold::ALL`].
 
 use super::cluster::ClusterSpec;
 
@@ -15,7 +16,7 @@ impl Hold {
     /// All holds. If the spec sets several, the status reports the first.
     pub(crate) const ALL: &[Self] = &[Self::Paused];
 
-    /// Returns the name of the field in a manifest.
+    /// Returns the name of the field in a manifest. The plugin also prints it as an adjective: "the cluster is paused".
     pub(crate) fn field(self) -> &'static str {
         match self {
             Self::Paused => "paused",

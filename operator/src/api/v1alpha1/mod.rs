@@ -6,8 +6,9 @@
 //!   default.
 //! - A `pub` struct is part of a release, and programs build it by literal. Before it can grow, copy it as it is to
 //!   `compat/api/`, and make the original `pub(crate)`. `.ci/semver` fails if you forget that.
-//! - Regenerate the CRDs and the reference, as `CONTRIBUTING.md` says. A field at the top of a cluster's spec also goes
-//!   into `charts/quorate/values.schema.json`, or Helm refuses it.
+//! - Regenerate the CRDs and the reference, as `.github/CONTRIBUTING.md` says. A field at the top of a cluster's spec
+//!   also goes into `charts/quorate/values.schema.json`, or Helm refuses it.
+//! - The rules in `cluster/decide` get a new field through `Circumstances`.
 //! - A field that stops the operator's steps, as `paused` does, also needs a variant of `Hold`.
 //! - An enum never gains a value, because the operator of an older release could not read the object after a rollback.
 //!   Add a field instead.

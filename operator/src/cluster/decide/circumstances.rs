@@ -15,7 +15,9 @@ use crate::cluster::manifests::{self, successor};
 use crate::cluster::observed::Ordinal;
 use crate::cluster::state::{Applied, Observation, Subject};
 
-/// The facts of a decision that the released type `Observed` has no field for.
+/// The facts and settings of a decision that the released types `Observed` and `DesiredMembers` have no field for.
+///
+/// The planner's model test builds this value itself, so give a new field a value there too.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Circumstances {

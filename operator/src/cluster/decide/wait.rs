@@ -151,6 +151,9 @@ pub(crate) enum Class {
 
 impl Wait {
     /// Returns the reason of the condition `Progressing`.
+    ///
+    /// If only a person can end a wait, also add its reason to `NEED_A_PERSON` in `plugin/cluster.rs`. Otherwise the
+    /// plugin's commands keep waiting until their timeout.
     pub(crate) fn reason(&self) -> &'static str {
         match self {
             Self::Backup { .. } => reasons::WAITING_FOR_BACKUP,
@@ -183,7 +186,8 @@ impl Wait {
         }
     }
 
-    /// The status and the Events treat a wait only by its class, so a new wait needs no change there.
+    /// The status and the Events treat a wait by its class, unless they have a rule for that one variant. So a new wait
+    /// needs no change there.
     pub(crate) fn class(&self) -> Class {
         match self {
             Self::Held(_) => Class::Held,
