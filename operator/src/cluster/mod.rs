@@ -16,7 +16,7 @@
 //! operator stops reconciling a settled cluster, and only monitors it in `idle`. `quotas` is a separate reconcile.
 //!
 //! The header of [`crate::api::v1alpha1`] says how to add a field to the spec. A new reason to wait is a variant of
-//! [`Wait`].
+//! `decide::wait::Wait`.
 
 mod apply;
 mod children;

@@ -4,7 +4,7 @@
 //!
 //! | situation | result |
 //! |---|---|
-//! | the spec has a [`Hold`] like `paused`, or another operator process is taking a step | wait |
+//! | the spec has a `Hold` like `paused`, or another operator process is taking a step | wait |
 //! | a restore under the same name has its data | a step of `restore` (earlier steps run beside those below) |
 //! | members deny the operator | wait, unless the cluster is new and switches to TLS |
 //! | the next PVC would get an outdated size or owner | recreate the StatefulSet |
