@@ -38,6 +38,7 @@ use k8s_openapi::jiff::SignedDuration;
 use self::error::Result;
 use self::flags::Named;
 use self::kubectl::Kubectl;
+use crate::api::keys::CLIENT_PORT;
 
 /// Operates Quorate clusters on Kubernetes.
 #[derive(Parser)]
@@ -92,7 +93,7 @@ enum Command {
     #[command(after_help = "Example:\n  kubectl quorate revert demo /app/config --to-time 10m")]
     Revert(undo::RevertOptions),
     /// Creates a cluster from a running etcd, with its revisions, leases and users.
-    #[command(after_help = "Example:\n  kubectl quorate import demo --from http://etcd:2379")]
+    #[command(after_help = format!("Example:\n  kubectl quorate import demo --from http://etcd:{CLIENT_PORT}"))]
     Import(import::Options),
     /// Saves objects, Events, logs and metrics in one archive, without Secrets, keys or values.
     Report(report::Options),
