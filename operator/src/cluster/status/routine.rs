@@ -59,9 +59,20 @@ pub(super) fn is_restarting(situation: &Situation) -> bool {
         Some(pod) if pod.is_terminating => is_step_recent && pod.node_lost_since.is_none(),
         Some(pod) => {
             let has_failed = pod.obstacle.is_some() || pod.disk != Disk::Fine;
-            pod.template == *desired && !has_failed && is_recent(pod.created_at)
+            is_from_roll(situation, pod) && !has_failed && is_recent(pod.created_at)
         }
     }
+}
+
+/// Returns whether a pod exists because the operator has restarted its member with new settings.
+///
+/// The desired template can change while such a pod starts: a user edits the spec again, or a TLS switch reaches its next
+/// stage. The pod is then outdated already, but it still differs from the template that the members had before the roll.
+fn is_from_roll(situation: &Situation, pod: &Pod) -> bool {
+    let set = situation.observed.set.as_ref();
+    let before_roll = set.map(|set| set.settled_template.as_ref().unwrap_or(&set.template));
+    pod.template == situation.cluster.desired.template
+        || before_roll.is_some_and(|template| pod.template != *template)
 }
 
 /// Returns whether the operator has stopped all members, and they return without an obstacle.

@@ -130,6 +130,31 @@ fn only_a_failing_restart_is_degraded() {
     }));
 }
 
+#[test]
+fn restart_stays_routine_if_the_spec_changes_again() {
+    let cluster = validate(&object(), Limits::default());
+    let desired = cluster.desired.template.as_str();
+    // The StatefulSet has the former template back, still offers the overtaken one, or offers the desired one.
+    for (template, settled) in [("old", None), ("overtaken", Some("old")), (desired, Some("old"))] {
+        let is_degraded = |pod_template: &str, minute| {
+            let mut observed = outdated();
+            observed.set = Some(Set {
+                replicas: 3,
+                template: template.to_owned(),
+                settled_template: settled.map(str::to_owned),
+                is_current: true,
+            });
+            observed.reports.remove(&2);
+            observed.pods.get_mut(&2).unwrap().template = pod_template.to_owned();
+            after_ready(&cluster, &observed, &Plan::Wait(Wait::OtherOperator), minute)
+                .is("Degraded")
+        };
+        assert!(!is_degraded("overtaken", 0), "{template}");
+        assert!(is_degraded("overtaken", 5), "the pod starts for too long");
+        assert!(is_degraded("old", 0), "the operator has not restarted the member");
+    }
+}
+
 /// Returns two voters that await a roll, and a third pod that has no node.
 fn without_third_node() -> Observed {
     let mut observed = outdated();
