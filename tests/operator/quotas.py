@@ -1,6 +1,7 @@
 """The scenarios of suite.py for QuorateQuota."""
 
 import contextlib
+import copy
 import json
 import tempfile
 import time
@@ -143,7 +144,11 @@ class QuotaScenarios:
         before = uids(OLD)
         annotate(OLD, "restart", "now")
         rolled(OLD, before)
-        check(get("statefulset", OLD)["spec"]["template"]["spec"] == template["spec"], "a restart has changed the old pods")
+        # Each restarted member gets the hook that lets it leave the Service first. The kubelet runs it, so any image will do.
+        expected = copy.deepcopy(template["spec"])
+        expected["containers"][0]["lifecycle"] = {"preStop": {"sleep": {"seconds": 3}}}
+        restarted = get("statefulset", OLD)["spec"]["template"]["spec"]
+        check(restarted == expected, f"a restart has changed the old pods from {template['spec']} to {restarted}")
         refused("set spec.image.tag to 0.3", quorate, "console", OLD, "--no-open")
 
         # Members skip no minor version.
