@@ -15,7 +15,7 @@
 //! `state` has the values that pass between the phases, and `manifests` builds the objects that they write. The
 //! operator stops reconciling a settled cluster, and only monitors it in `idle`. `quotas` is a separate reconcile.
 //!
-//! The header of [`crate::api::v1alpha1`] says how to add a field to the spec. A new reason to wait is a variant of
+//! The header of `api/v1alpha1/mod.rs` says how to add a field to the spec. A new reason to wait is a variant of
 //! `decide::wait::Wait`.
 
 mod apply;
