@@ -102,7 +102,9 @@ class GrowthScenarios:
 
         with counter("all", ["*"]), contextlib.ExitStack() as undo:
             restarts_before = restarts()
-            undo.callback(kubectl, "delete", "--wait=false", "-f", "-", text=manifest)
+            # A schedule that outlived its key would rightly warn, so the key goes last.
+            backwards = json.dumps({"apiVersion": "v1", "kind": "List", "items": items[::-1]})
+            undo.callback(kubectl, "delete", "--wait=false", "-f", "-", text=backwards)
             apply(manifest)
             for kind, condition in [("qc", "Ready"), ("qbs", "Ready"), ("qc", "Recoverable")]:
                 kubectl("wait", f"--for=condition={condition}", "--timeout=20m", kind, *names, timeout=1300)
