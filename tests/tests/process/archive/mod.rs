@@ -244,7 +244,7 @@ fn compaction_leaves_a_reported_gap() -> Outcome {
     it.client.compact(after, false)?;
     let archiver = it.followed()?;
     assert_eq!(it.wait(|_| true)?.from_revision, after);
-    for text in ["this gap cannot be restored", &format!("restorable_again_from={after}")] {
+    for text in ["this gap cannot be restored", &format!(r#""restorable_again_from":{after}"#)] {
         eventually(|| archiver.log().contains(text).then_some(()).context(text.to_owned()))?;
     }
     let status = succeed(&mut it.command(&["status", &it.archive]))?;
