@@ -100,7 +100,8 @@ impl Observer<'_> {
             let api = self.api::<QuorateBackupSchedule>();
             schedules = find_for_cluster(&api, &backup.spec.cluster_ref.name).await?.items;
         }
-        Ok(ObservedBackup { backup, run, schedules, cluster, held_volumes })
+        let has_service = run.is_none() && self.has_service(cluster.as_ref()).await?;
+        Ok(ObservedBackup { backup, has_service, run, schedules, cluster, held_volumes })
     }
 
     /// `saves` is the CronJob with the name of the schedule, which the caller has read first.
@@ -121,18 +122,18 @@ impl Observer<'_> {
         // The Jobs are read after their records and their CronJobs.
         let mut targets = Vec::from_iter(backups.iter().map(|backup| &backup.spec.target));
         targets.push(&schedule.spec.target);
-        let (jobs, held_volumes, archiver, awaits_service) = tokio::join!(
+        let (jobs, held_volumes, archiver, has_service) = tokio::join!(
             Box::pin(self.jobs(schedule, &backups)),
             Box::pin(self.held_volumes(targets)),
             Box::pin(self.archiver(schedule)),
-            Box::pin(self.awaits_service(schedule, cluster.as_ref())),
+            Box::pin(self.has_service(cluster.as_ref())),
         );
         let schedule = schedule.clone();
         Ok(Observed {
-            awaits_service: awaits_service?,
             schedule,
             backups,
             cluster,
+            has_service: has_service?,
             jobs: jobs?,
             cron_jobs,
             archiver,
@@ -141,14 +142,9 @@ impl Observer<'_> {
         })
     }
 
-    async fn awaits_service(
-        &self,
-        schedule: &QuorateBackupSchedule,
-        cluster: Option<&QuorateCluster>,
-    ) -> kube::Result<bool> {
-        let is_immediate = schedule.spec.immediate == Some(true);
-        let Some(cluster) = cluster.filter(|_| is_immediate) else { return Ok(false) };
-        Ok(self.api::<Service>().find_metadata(&cluster.name_any()).await?.is_none())
+    async fn has_service(&self, cluster: Option<&QuorateCluster>) -> kube::Result<bool> {
+        let Some(cluster) = cluster else { return Ok(false) };
+        Ok(self.api::<Service>().find_metadata(&cluster.name_any()).await?.is_some())
     }
 
     async fn archiver(&self, schedule: &QuorateBackupSchedule) -> ObservedArchiver {

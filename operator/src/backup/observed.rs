@@ -15,13 +15,13 @@ use crate::api::v1alpha1::{QuorateBackup, QuorateBackupSchedule, QuorateCluster,
 
 /// A schedule with its objects.
 pub(super) struct Observed {
-    /// Whether `immediate` has to wait for the client Service, which a new cluster gets only once auth is on.
-    pub(super) awaits_service: bool,
     pub(super) schedule: QuorateBackupSchedule,
     /// The records with the label of the schedule.
     pub(super) backups: Vec<QuorateBackup>,
     /// Read after `backups`. So the cluster existed after the end of each backup that is finished there.
     pub(super) cluster: Option<QuorateCluster>,
+    /// Whether the cluster has its client Service, which a new cluster gets only once auth is on.
+    pub(super) has_service: bool,
     pub(super) jobs: Jobs,
     pub(super) cron_jobs: CronJobs,
     pub(super) archiver: ObservedArchiver,
@@ -33,6 +33,8 @@ pub(super) struct Observed {
 /// A single backup, or one record of a schedule.
 pub(super) struct ObservedBackup {
     pub(super) backup: QuorateBackup,
+    /// Whether the cluster has its client Service. Once the backup has a Job or has ended, this is not read, and false.
+    pub(super) has_service: bool,
     /// The Job with the name of the backup.
     pub(super) run: Option<Run>,
     /// The schedules that may name the cluster. Only read for an unfinished single backup without a key.

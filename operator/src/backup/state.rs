@@ -108,6 +108,15 @@ pub(super) fn obstacle(cluster: &QuorateCluster) -> Option<String> {
     }
 }
 
+/// Returns why a backup Job or an archiver cannot reach a cluster through its client Service yet.
+///
+/// The operator creates the client Service only after it has enabled auth, which can be minutes after the first member
+/// has reported the cluster's ID. A pod that started in between would fail to resolve the Service's name, and the
+/// operator would warn about a cluster that has no fault.
+pub(super) fn lack_of_service(cluster: &QuorateCluster, has_service: bool) -> Option<String> {
+    (!has_service).then(|| format!("the cluster {} has no client Service yet", cluster.name_any()))
+}
+
 /// Returns why the Jobs of a cluster must not write with this key, or without a key.
 ///
 /// Each command that gets a key also gets `--encrypt`, at which an older image exits. So this only gives an earlier message.

@@ -202,7 +202,7 @@ pub(super) fn start_first(
         && have_all_failed
         && failed.is_none_or(|failed| is_retry_due(draft, cluster, failed));
     let can_succeed = draft.status.target_check.as_ref().is_some_and(|check| check.passed)
-        && !observed.awaits_service
+        && observed.has_service
         && lack_of_quorum(cluster).or_else(|| settings_error(cluster)).is_none();
     let owner = observed.cron_jobs.saves.as_ref().map(|found| &found.object);
     let owner = owner.filter(|found| belongs_to(*found, &schedule.uid().unwrap_or_default()));

@@ -24,7 +24,9 @@ pub(super) use self::verification::defects;
 use super::health::Health;
 use super::observed::{Observed, Restart};
 use super::plan::{Answers, Decision, Plan};
-use super::state::{is_asleep, is_inherited, is_saved, key_obstacle, obstacle, settings_error};
+use super::state::{
+    is_asleep, is_inherited, is_saved, key_obstacle, lack_of_service, obstacle, settings_error,
+};
 use super::{forecast, job};
 use crate::api::v1alpha1::{QuorateBackup, QuorateBackupSchedule, QuorateCluster, ScheduleStatus};
 
@@ -116,8 +118,10 @@ pub(super) fn decide(observed: &Observed, answers: &Answers, now: Timestamp) -> 
     if let Some(error) = plan.failure() {
         health.give_up(error);
     }
-    let is_changing = observed.awaits_service
-        || cluster.is_some_and(|it| it.spec.hibernated == has(it, "Available"));
+    let is_changing = cluster.is_some_and(|cluster| {
+        let is_available = has(cluster, "Available");
+        cluster.spec.hibernated == is_available || is_available && !observed.has_service
+    });
     let status = health.describe(status, &schedule, now);
     let forecast = cluster.and_then(|cluster| {
         let mut described = schedule.clone();
@@ -157,7 +161,7 @@ fn keep(draft: &mut Draft, mut backups: Vec<QuorateBackup>, lineage: Option<&Lin
     records::count(draft, &own);
 
     // Keep the archiver, the CronJobs and the retention.
-    let usable = usable(schedule, observed.cluster.as_ref(), saves);
+    let usable = usable(observed);
     let archive = archiver::keep(draft, deployment, usable.clone().ok());
     let cluster = match usable {
         Ok(cluster) => cluster,
@@ -200,23 +204,36 @@ enum Suspension {
 }
 
 /// Returns the cluster, or why the schedule is suspended.
-fn usable<'a>(
-    schedule: &QuorateBackupSchedule,
-    cluster: Option<&'a QuorateCluster>,
-    saves: Option<&CronJob>,
-) -> Result<&'a QuorateCluster, Suspension> {
+fn usable(observed: &Observed) -> Result<&QuorateCluster, Suspension> {
+    let Observed { schedule, cluster, .. } = observed;
     let name = &schedule.spec.cluster_ref.name;
-    let cluster =
-        cluster.ok_or_else(|| Suspension::Cluster(format!("there is no QuorateCluster {name}")))?;
-    // A resumed CronJob starts its missed run at once.
-    let resumes =
-        saves.is_some_and(|found| found.spec.suspend == Some(true)) && !schedule.spec.suspend;
-    let is_waking = resumes && !has(cluster, "Available");
+    let cluster = cluster
+        .as_ref()
+        .ok_or_else(|| Suspension::Cluster(format!("there is no QuorateCluster {name}")))?;
     obstacle(cluster)
-        .or(is_waking.then(|| format!("the cluster {} does not serve yet", cluster.name_any())))
+        .or_else(|| start_obstacle(observed, cluster))
         .map(Suspension::Cluster)
         .or_else(|| key_obstacle(cluster, schedule.store().encryption).map(Suspension::Key))
         .map_or(Ok(cluster), Err)
+}
+
+/// Returns why a schedule that is new, or has been suspended, must not start yet.
+///
+/// An archiver connects as soon as it runs, and a resumed CronJob starts its missed run at once. Both would fail while
+/// the cluster is still starting. A schedule that already runs is not stopped for these reasons, because an election or
+/// a deleted Service lasts only seconds, and a restart of the archiver would leave a gap in the archive.
+fn start_obstacle(observed: &Observed, cluster: &QuorateCluster) -> Option<String> {
+    let is_running = match &observed.cron_jobs.saves {
+        Some(saves) => saves.object.spec.suspend != Some(true),
+        None => !matches!(observed.archiver.deployment, Ok(None)),
+    };
+    if is_running || observed.schedule.spec.suspend {
+        None
+    } else if has(cluster, "Available") {
+        lack_of_service(cluster, observed.has_service)
+    } else {
+        Some(format!("the cluster {} does not serve yet", cluster.name_any()))
+    }
 }
 
 /// Stops the CronJobs, which would otherwise go on with their former settings.

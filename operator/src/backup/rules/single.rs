@@ -15,7 +15,8 @@ use crate::backup::observed::{ObservedBackup, Run};
 use crate::backup::outcome::{Outcome, end_of, one_line};
 use crate::backup::plan::{Action, Answers, Decision, Kind, Plan};
 use crate::backup::state::{
-    is_complete, is_finished, is_inherited, key_obstacle, lack_of_quorum, obstacle, settings_error,
+    is_complete, is_finished, is_inherited, key_obstacle, lack_of_quorum, lack_of_service,
+    obstacle, settings_error,
 };
 use crate::backup::{job, readiness};
 use crate::owners::{belongs_to, owned_by};
@@ -216,7 +217,13 @@ fn start(observed: &ObservedBackup, location: &str, plan: &mut Plan) -> Option<S
     let obstacle = obstacle(cluster)
         .or_else(|| settings_error(cluster))
         .or_else(|| key_obstacle(cluster, store.encryption))
-        .or_else(|| member.map_or_else(|| lack_of_quorum(cluster), |it| unknown(it, cluster)));
+        .or_else(|| match member {
+            // The Job connects to a named member directly, without the client Service.
+            Some(member) => unknown(member, cluster),
+            None => {
+                lack_of_quorum(cluster).or_else(|| lack_of_service(cluster, observed.has_service))
+            }
+        });
     if obstacle.is_some() {
         return obstacle;
     }

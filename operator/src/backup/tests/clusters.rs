@@ -8,7 +8,7 @@ use crate::api::keys::{ARCHIVER_LABEL, CLUSTER_UID_LABEL, DELETE, SCHEDULE_LABEL
 
 impl Site {
     /// Deletes the cluster, and creates another object that reports this ID.
-    async fn replace_cluster(&self, id: &str) {
+    pub(super) async fn replace_cluster(&self, id: &str) {
         let mut cluster = self.kube.delete(CLUSTERS, "demo");
         self.settle().await;
         cluster["metadata"] =
@@ -201,6 +201,7 @@ async fn first_backup_succeeds_once_for_each_cluster() {
         saves.map(|job| job["metadata"]["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     assert!(saves().is_empty(), "the check of the target comes first");
+    site.kube.delete("services", "demo");
     site.check("NoSuchKey").await;
     assert!(saves().is_empty(), "the Service comes first");
     site.kube.create("services", json!({"metadata": {"name": "demo"}}));

@@ -6,6 +6,7 @@ mod clusters;
 mod kubernetes;
 mod model;
 pub(super) mod objects;
+mod start;
 mod status;
 
 use std::sync::Arc;
@@ -90,6 +91,7 @@ impl Site {
                 "target": {"s3": {"bucket": "b", "credentialsSecretRef": {"name": "s3"}}},
             }}),
         );
+        kube.create("services", json!({"metadata": {"name": "demo"}}));
         let site = Self { kube, context };
         site.change(SCHEDULES, spec).await;
         site

@@ -145,7 +145,7 @@ impl Objects {
             Surroundings { key_version: Some("1".to_owned()), pod, ..Default::default() };
         let version = |name: &str| (name.to_owned(), Some(self.secret_version.to_string()));
         Observed {
-            awaits_service: false,
+            has_service: cluster.is_some(),
             schedule: schedule.clone(),
             backups: backups.clone(),
             cluster: cluster.clone(),
@@ -167,6 +167,7 @@ impl Objects {
     fn observe_backup(&self, backup: &QuorateBackup) -> ObservedBackup {
         let run = self.runs.iter().find(|run| run.job.name_any() == backup.name_any());
         ObservedBackup {
+            has_service: self.cluster.is_some(),
             backup: backup.clone(),
             run: run.cloned(),
             schedules: Vec::new(),
