@@ -776,6 +776,8 @@ NEED_LAB = [
     "rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes",
     "unmountable", "unmountable_majority", "lose_zone", "colocated",
 ]
+# These start dozens of clusters, so they need optimized members, and run only if the command line names them.
+LARGE = ["idle", "fleet"]
 SHORT = [
     "install", "create", "ipv6_only", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate", "quota",
 ]
@@ -819,6 +821,9 @@ def main():
     chosen = args.scenarios or (SHORT if args.short else SCENARIOS)
     if not args.scenarios and os.environ.get("KUBE_LAB_IPV6") != "1":
         chosen = [name for name in chosen if name != "ipv6_only"]
+    if not args.scenarios and not args.short:
+        print(f"left out, because they run only if named: {', '.join(LARGE)}")
+        chosen = [name for name in chosen if name not in LARGE]
     if not args.lab:
         print(f"left out, because they need --lab: {', '.join(NEED_LAB)}")
         chosen = [name for name in chosen if name not in NEED_LAB]
