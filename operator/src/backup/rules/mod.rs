@@ -120,7 +120,10 @@ pub(super) fn decide(observed: &Observed, answers: &Answers, now: Timestamp) -> 
     }
     let is_changing = cluster.is_some_and(|cluster| {
         let is_available = has(cluster, "Available");
-        cluster.spec.hibernated == is_available || is_available && !observed.has_service
+        let is_starting = !cluster.spec.hibernated && !is_available;
+        let is_stopping = cluster.spec.hibernated && is_available;
+        let awaits_service = is_available && !observed.has_service;
+        is_starting || is_stopping || awaits_service
     });
     let status = health.describe(status, &schedule, now);
     let forecast = cluster.and_then(|cluster| {
@@ -221,7 +224,7 @@ fn usable(observed: &Observed) -> Result<&QuorateCluster, Suspension> {
 ///
 /// An archiver connects as soon as it runs, and a resumed CronJob starts its missed run at once. Both would fail while
 /// the cluster is still starting. A schedule that already runs is not stopped for these reasons, because an election or
-/// a deleted Service lasts only seconds, and a restart of the archiver would leave a gap in the archive.
+/// a deleted Service lasts only seconds, and a restarted archiver has to download a whole snapshot again.
 fn start_obstacle(observed: &Observed, cluster: &QuorateCluster) -> Option<String> {
     let is_running = match &observed.cron_jobs.saves {
         Some(saves) => saves.object.spec.suspend != Some(true),
