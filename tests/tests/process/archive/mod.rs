@@ -15,6 +15,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use quorate_harness::blocking::{Client, succeed};
@@ -83,11 +84,23 @@ fn one_ms_later(time: &str) -> Result<String> {
     Ok(succeed(Command::new("date").args(["--utc", &later, "+%FT%T.%3NZ"]))?.trim().to_owned())
 }
 
+/// Flips a bit in a file, and gives the file a later modification time than all files written before this call.
+///
+/// A listing checks a snapshot's digest only if the snapshot is newer than its manifest. The kernel advances file times
+/// in ticks of several milliseconds, so a single write right after a save can get the same time as the manifest.
 pub(super) fn corrupt(path: &Path) -> Outcome {
     let mut bytes = std::fs::read(path)?;
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    Ok(std::fs::write(path, bytes)?)
+    let write = || -> Result<SystemTime> {
+        std::fs::write(path, &bytes)?;
+        Ok(path.metadata()?.modified()?)
+    };
+    let next_millisecond = write()? + Duration::from_millis(1);
+    eventually(|| {
+        ensure!(write()? >= next_millisecond, "the time of {} does not advance", path.display());
+        Ok(())
+    })
 }
 
 /// Returns the text by which restored members recognize each other.
