@@ -52,8 +52,8 @@ pub(super) fn keep_for_backup(
             matches!(run.outcome.fault, Some(Fault::Defects | Fault::MissingSnapshot))
                 && run.job.labels().get(VERIFIES_LABEL) != newest.metadata.name.as_ref()
         };
-        let latest = observed.jobs.verifications.iter().rfind(is_own).filter(|run| !is_cured(run));
-        back_off(draft, &mut desired, found, latest);
+        let failure = Failure::latest(observed.jobs.verifications.iter().filter(is_own));
+        back_off(draft, &mut desired, found, failure.filter(|failure| !is_cured(failure.run)));
         placed(draft, desired, &newest.spec.target)
     });
     cron_jobs::keep(draft, desired, found);
@@ -76,9 +76,9 @@ pub(super) fn keep_for_archive(draft: &mut Draft, cluster: &QuorateCluster, arch
         let label = (VERIFIES_ARCHIVE_LABEL, schedule.name_any());
         let mut desired = cron_job(schedule, cluster, (&name, &verify.schedule), label, job);
         note_secrets(&mut desired, draft.secrets_hash(cluster, schedule.store()), found);
-        let latest = observed.jobs.archive_verifications.last();
-        let latest = latest.filter(|run| is_for_archive(run, archive));
-        back_off(draft, &mut desired, found, latest);
+        let failure = Failure::latest(observed.jobs.archive_verifications.iter());
+        let failure = failure.filter(|failure| is_for_archive(failure.run, archive));
+        back_off(draft, &mut desired, found, failure);
         placed(draft, desired, &schedule.spec.target)
     });
     cron_jobs::keep(draft, desired, found);
@@ -96,15 +96,36 @@ fn note_secrets(desired: &mut CronJob, hash: Option<String>, found: Option<&Obse
     metadata.annotations.get_or_insert_default().extend(entry);
 }
 
-/// Suspends a CronJob during the pause after its `latest` Job.
+/// A failed verification that no successful one has followed.
+#[derive(Clone, Copy)]
+struct Failure<'a> {
+    run: &'a Run,
+    /// The start of the newest attempt, from which the pause counts. This is `run`, or a retry that is still running.
+    attempt: Timestamp,
+}
+
+impl<'a> Failure<'a> {
+    /// Returns the failure of the newest Job that has ended. `runs` begins with the oldest.
+    ///
+    /// A running retry counts as failed until it succeeds, so the CronJob is suspended while the retry runs. It would be
+    /// too late to suspend it afterwards: if a Job runs past the next scheduled time, Kubernetes starts the missed run as
+    /// soon as that Job ends, and a slow verification would never pause. Suspending a CronJob does not stop its Jobs.
+    fn latest(mut runs: impl DoubleEndedIterator<Item = &'a Run> + Clone) -> Option<Self> {
+        let Time(attempt) = runs.clone().next_back()?.job.creation_timestamp()?;
+        let run = runs.rfind(|run| end_of(&run.job).is_some())?;
+        (end_of(&run.job) == Some("Failed")).then_some(Self { run, attempt })
+    }
+}
+
+/// Suspends a CronJob during the pause after a failure.
 fn back_off(
     draft: &mut Draft,
     desired: &mut CronJob,
     found: Option<&ObservedCronJob>,
-    latest: Option<&Run>,
+    failure: Option<Failure>,
 ) {
-    let Some((found, run)) = found.zip(latest) else { return };
-    let Some(end) = end_of_pause(desired, found, run).filter(|end| draft.now < *end) else {
+    let Some((found, failure @ Failure { run, .. })) = found.zip(failure) else { return };
+    let Some(end) = end_of_pause(desired, found, failure).filter(|end| draft.now < *end) else {
         return;
     };
     desired.spec.suspend = Some(true);
@@ -117,16 +138,16 @@ fn back_off(
     )));
 }
 
-/// Returns `None` if the Job has not failed, if a correction has followed, or if the CronJob would not run sooner anyway.
-fn end_of_pause(desired: &CronJob, found: &ObservedCronJob, run: &Run) -> Option<Timestamp> {
+/// Returns `None` if a correction has followed the failure, or if the CronJob would not run sooner anyway.
+fn end_of_pause(desired: &CronJob, found: &ObservedCronJob, failure: Failure) -> Option<Timestamp> {
+    let Failure { run, attempt } = failure;
     let is_corrected = [SETTINGS, SECRET_VERSIONS].into_iter().any(|key| {
         let recorded = run.job.annotations().get(key).map(String::as_str);
         backoff::has_changed(recorded, cron_jobs::annotation(desired, key).map(String::as_str))
     });
-    if end_of(&run.job) != Some("Failed") || is_corrected {
+    if is_corrected {
         return None;
     }
-    let Time(attempt) = run.job.creation_timestamp()?;
     let success =
         found.object.status.as_ref().and_then(|status| status.last_successful_time.clone());
     let Time(since) = success.or(found.object.creation_timestamp())?;

@@ -103,6 +103,33 @@ async fn frequent_verification_pauses_until_a_correction() {
     }
 }
 
+/// If a Job runs past the next scheduled time, Kubernetes starts the missed run as soon as that Job ends.
+#[tokio::test]
+async fn verification_pauses_even_if_its_jobs_run_back_to_back() {
+    for cron_job in ["nightly-verify", "nightly-verify-all"] {
+        let site = Site::new(json!({"verify": {"schedule": "0 * * * *"}})).await;
+        site.kube.patch(SCHEDULES, "nightly", json!({"status": {"continuous": {"to": LONG_AGO}}}));
+        site.save("first").await;
+        site.kube.patch("cronjobs", cron_job, json!({"status": {"lastSuccessfulTime": LONG_AGO}}));
+        site.start(cron_job, "slow");
+        site.set_age("slow", 25 * 60);
+        site.settle().await;
+        assert!(!site.is_suspended(cron_job), "a slow Job has not failed");
+
+        site.kube.end("slow", 1, &failure("Denied").to_string());
+        site.start(cron_job, "retry");
+        site.settle().await;
+        assert!(site.is_suspended(cron_job), "no third Job follows if the retry fails");
+        assert_says(&site.status()["conditions"][1]["message"], "the Job slow has failed");
+
+        let success = json!({"status": {"lastSuccessfulTime": Timestamp::now()}});
+        site.kube.patch("cronjobs", cron_job, success);
+        site.end("retry", 0, "").await;
+        assert!(!site.is_suspended(cron_job));
+        assert!(site.status()["message"].is_null());
+    }
+}
+
 #[tokio::test]
 async fn corrupt_backup_delays_no_later_verification() {
     let site = Site::new(json!({"verify": {"schedule": "0 * * * *"}})).await;
