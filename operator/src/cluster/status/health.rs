@@ -45,7 +45,7 @@ pub(crate) fn describe(situation: &Situation) -> ClusterStatus {
     };
 
     // Find the planned work that explains missing members.
-    let is_new = old.phase.as_ref().is_none_or(|phase| phase == CREATING);
+    let is_new = routine::is_new(old);
     let is_restarting = routine::is_restarting(situation);
     let is_stopping = cluster.desired.hibernated && *plan == Plan::Settled;
     let is_starting = counts.serving < counts.voters.max(1) && routine::is_starting(situation);

@@ -9,6 +9,7 @@ use super::members::{absent_joiners, awaits_probe, member_status};
 use super::problems::problem;
 use super::situation::Situation;
 use crate::api::v1alpha1::BootstrapPhase::Running;
+use crate::api::v1alpha1::{ClusterStatus, Hold};
 use crate::cluster::decide::step::{Plan, Step};
 use crate::cluster::decide::wait::Wait;
 use crate::cluster::observed::{Disk, Pod};
@@ -29,6 +30,16 @@ const SCHEDULING_TIME_MAX: SignedDuration = SignedDuration::from_secs(30);
 
 /// The time in which the pod of a promoted member becomes ready.
 const PROBE_TIME_MAX: SignedDuration = SignedDuration::from_mins(1);
+
+/// Returns whether a cluster is still being created, so that its members are expected to be missing.
+///
+/// A refused spec or a hold replaces the phase `Creating`. If the cluster has no ID by then, it has never formed, and its
+/// creation goes on once the user has corrected the spec or ended the hold.
+pub(super) fn is_new(old: &ClusterStatus) -> bool {
+    let Some(phase) = old.phase.as_deref() else { return true };
+    let is_interrupted = phase == "Refused" || Hold::ALL.iter().any(|hold| hold.reason() == phase);
+    phase == CREATING || is_interrupted && old.cluster_id.is_none()
+}
 
 /// Returns whether members restart as planned: pods get a new template, and only the restarted member is missing.
 ///

@@ -100,6 +100,37 @@ fn promoted_member_counts_before_its_probe() {
 }
 
 #[test]
+fn cluster_that_was_refused_or_paused_before_it_formed_is_still_new() {
+    let cluster = validate(&object(), Limits::default());
+    // The first member answers the operator, but has not passed its readiness probe yet.
+    let mut observed = outdated();
+    observed.members.truncate(1);
+    observed.reports.retain(|ordinal, _| *ordinal == 0);
+    observed.pods.retain(|ordinal, _| *ordinal == 0);
+    let pod = observed.pods.get_mut(&0).unwrap();
+    pod.template.clone_from(&cluster.desired.template);
+    pod.is_ready = false;
+    let situation = Situation {
+        remarks: &Remarks::default(),
+        old: &ClusterStatus::default(),
+        cluster: &cluster,
+        observed: &observed,
+        plan: &Plan::Wait(Wait::Pod { ordinal: 0 }),
+        failures: &[],
+        generation: None,
+        operator: "",
+        now: Timestamp::UNIX_EPOCH,
+    };
+    for phase in ["Refused", "Paused"] {
+        for (id, expected) in [(None, ("Creating", false)), (Some("9"), ("NoQuorum", true))] {
+            let old = serde_json::from_value(json!({"phase": phase, "clusterID": id})).unwrap();
+            let status = next_status(&situation, &old);
+            assert_eq!((status.phase.as_deref().unwrap(), status.is("Degraded")), expected);
+        }
+    }
+}
+
+#[test]
 fn only_a_failing_restart_is_degraded() {
     let cluster = validate(&object(), Limits::default());
     let alarms = |wait: Wait, minute, change: &dyn Fn(&mut Observed)| {
