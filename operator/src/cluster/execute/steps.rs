@@ -66,14 +66,8 @@ impl Executor<'_> {
                 self.delete::<PersistentVolumeClaim>(&name, uid, None).await
             }
             Step::AddLearner { ordinal } => {
-                match self.member()?.add_learner(self.cluster.peer_url(*ordinal)).await {
-                    Err(status) if status.message().ends_with("unhealthy cluster") => {
-                        Err(StepError::TooEarly(
-                            "the members must have been connected for 5 s".to_owned(),
-                        ))
-                    }
-                    result => Ok(result?),
-                }
+                let peer_url = self.cluster.peer_url(*ordinal);
+                self.member()?.add_learner(peer_url).await.map_err(membership_error)
             }
             Step::Promote { id, .. } => match self.member()?.promote(*id).await {
                 Err(status) if status.code() == Code::FailedPrecondition => {
@@ -83,7 +77,7 @@ impl Executor<'_> {
             },
             Step::RemoveMember { ordinal, id } => {
                 self.check_departed(*ordinal).await?;
-                Ok(self.member()?.remove(*id).await?)
+                self.member()?.remove(*id).await.map_err(membership_error)
             }
             Step::SetPeerUrl { ordinal, id } | Step::SetPeerScheme { ordinal, id } => {
                 Ok(self.member()?.set_peer_url(*id, self.cluster.peer_url(*ordinal)).await?)
@@ -341,6 +335,18 @@ impl Executor<'_> {
     }
 }
 
+/// Classifies the error of a request that adds or removes a member.
+///
+/// The leader refuses such a change until enough members have been connected to it for 5 s. That is normal right after
+/// a member has joined or restarted, so it deserves another attempt but no warning.
+fn membership_error(status: tonic::Status) -> StepError {
+    if status.message().ends_with("unhealthy cluster") {
+        StepError::TooEarly("the members must have been connected for 5 s".to_owned())
+    } else {
+        status.into()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
@@ -392,5 +398,12 @@ mod tests {
             executor.execute(&step).await.unwrap();
         }
         assert_eq!(*uids.lock().unwrap(), ["1", "2", "3", "4"]);
+    }
+
+    #[test]
+    fn only_a_young_connection_makes_a_membership_change_too_early() {
+        let error = |message| membership_error(tonic::Status::unavailable(message));
+        assert!(matches!(error("etcdserver: unhealthy cluster"), StepError::TooEarly(_)));
+        assert!(matches!(error("etcdserver: request timed out"), StepError::Member(_)));
     }
 }
