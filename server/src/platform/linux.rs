@@ -132,7 +132,7 @@ pub(crate) fn limit_unsent_bytes(socket: &Socket, bytes: u32) -> io::Result<()> 
     socket.set_tcp_notsent_lowat(bytes)
 }
 
-/// Returns the memory of the receive queue and of the send queue, which `ss --memory` shows as `r` and `w`.
+/// Returns the memory of the receive queue and of the send queue, which `ss --memory` shows as `r`, and as `w` or `t`.
 pub(crate) fn socket_queue_bytes(socket: &Socket) -> Option<(usize, usize)> {
     let mut figures = [0_u32; libc::SK_MEMINFO_WMEM_QUEUED as usize + 1];
     let mut len = libc::socklen_t::try_from(size_of_val(&figures)).ok()?;
@@ -144,7 +144,25 @@ pub(crate) fn socket_queue_bytes(socket: &Socket) -> Option<(usize, usize)> {
         libc::getsockopt(descriptor, libc::SOL_SOCKET, libc::SO_MEMINFO, figures, &raw mut len)
     };
     let bytes = |index: libc::c_int| figures[index as usize] as usize;
-    (result == 0).then(|| (bytes(libc::SK_MEMINFO_RMEM_ALLOC), bytes(libc::SK_MEMINFO_WMEM_QUEUED)))
+    // TCP counts its send queue in the first figure, and a Unix socket in the second.
+    let send_bytes = bytes(libc::SK_MEMINFO_WMEM_QUEUED).max(bytes(libc::SK_MEMINFO_WMEM_ALLOC));
+    (result == 0).then(|| (bytes(libc::SK_MEMINFO_RMEM_ALLOC), send_bytes))
+}
+
+/// Returns the bytes that a TCP socket has not sent, and those that its peer has not acknowledged, which include the first.
+/// Returns `None` for any other socket.
+pub(crate) fn socket_backlog_bytes(socket: &Socket) -> Option<(usize, usize)> {
+    /// `SIOCOUTQNSD` of `linux/sockios.h`, which libc lacks.
+    const UNSENT: libc::Ioctl = 0x894B;
+    let count = |request: libc::Ioctl| {
+        let mut bytes: libc::c_int = 0;
+        // SAFETY: both requests write one integer to `bytes`, which outlives the call. `socket` keeps the descriptor open.
+        #[expect(unsafe_code, reason = "neither rustix nor socket2 has these requests")]
+        let result = unsafe { libc::ioctl(socket.as_raw_fd(), request, &raw mut bytes) };
+        usize::try_from(bytes).ok().filter(|_| result == 0)
+    };
+    // For a socket, `TIOCOUTQ` is `SIOCOUTQ`.
+    Some((count(UNSENT)?, count(libc::TIOCOUTQ)?))
 }
 
 /// Returns the address of a Unix socket in the abstract namespace.

@@ -72,6 +72,10 @@ pub(crate) fn socket_queue_bytes(_socket: &Socket) -> Option<(usize, usize)> {
     None
 }
 
+pub(crate) fn socket_backlog_bytes(_socket: &Socket) -> Option<(usize, usize)> {
+    None
+}
+
 pub(crate) fn abstract_socket(_name: &[u8]) -> io::Result<SocketAddr> {
     Err(io::Error::other(super::NeedsLinux { task: "an abstract socket" }))
 }

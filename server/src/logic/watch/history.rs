@@ -251,8 +251,8 @@ impl State {
             return self.history.finish_watcher(id, watch_id);
         };
         let bytes_max = self.history.bounds.step(self.history.pull_bytes_max());
-        let (mut events, mut upto) =
-            batch.next_events(watcher, bytes_max.saturating_sub(responses.len()));
+        let bytes_max = bytes_max.saturating_sub(responses.len()).min(responses.free_bytes());
+        let (mut events, mut upto) = batch.next_events(watcher, bytes_max);
         // Only the last revision can exceed the limit of the pull.
         let last_main = events.last().map(|event| event.revision.main);
         let last_from = events.partition_point(|event| Some(event.revision.main) < last_main);
@@ -260,6 +260,14 @@ impl State {
         if let Some(span) = large_span {
             events.truncate(last_from);
             upto = span.last.main;
+        } else if let Some(last_main) = last_main
+            && responses.withholds(events.iter().copied(), watcher.filter)
+        {
+            if last_from == 0 {
+                return;
+            }
+            events.truncate(last_from);
+            upto = last_main - 1;
         }
         let header = if large_span.is_some() { upto - 1 } else { upto };
         #[cfg(test)]

@@ -234,6 +234,9 @@ impl RevisionEvents<'_> {
                 );
                 continue;
             }
+            if self.responses.withholds(self.events.iter().copied(), filter) {
+                return Some(*watch_id);
+            }
             watcher.next = self.main + 1;
             let admitted = || self.events.iter().filter(move |event| filter.admits(event)).copied();
             let bytes = encoded.entry(filter).or_insert_with(|| encode(admitted(), filter));
@@ -256,10 +259,11 @@ impl RevisionEvents<'_> {
     }
 }
 
-/// Returns whether a pull ends here: it has enough bytes, a large revision must follow, or the stream must end.
+/// Returns whether a pull ends here: it has enough bytes, its caller has no memory for more, a large revision must follow, or the stream must end.
 fn is_full(responses: &Responses, bounds: Bounds) -> bool {
     let must_end = responses.large.is_some() || responses.too_large_bytes.is_some();
-    must_end || responses.len() >= bounds.step(PULL_BYTES_MAX)
+    let lacks_memory = responses.withheld_bytes.is_some() || responses.free_bytes() == 0;
+    must_end || lacks_memory || responses.len() >= bounds.step(PULL_BYTES_MAX)
 }
 
 /// Returns the span of the events of one revision, if there are several and their copy would exceed `bytes_max`.

@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use bytes::{BufMut, Bytes};
 use prost::encoding::{WireType, encode_key, encode_varint};
 
+use super::event::{Event, Filter};
 use super::large::LargeRevision;
 use crate::logic::mvcc::KeyRange;
 
@@ -164,6 +165,10 @@ pub struct Responses {
     pub too_large_bytes: Option<usize>,
     /// A revision that follows these responses. Only for a stream that [takes large revisions](super::Hub::open_for_large).
     pub(crate) large: Option<Box<LargeRevision>>,
+    /// The most bytes that the caller of the pull has memory for. `None` stands for any number.
+    pub(crate) bytes_max: Option<usize>,
+    /// The bytes of the next events, if the pull has ended before them because of `bytes_max`.
+    pub(crate) withheld_bytes: Option<usize>,
     pub(crate) deliveries: Vec<Delivery>,
     /// The events in `deliveries`.
     delivered_events: u64,
@@ -186,8 +191,33 @@ impl Responses {
     }
 
     /// Returns the length without the values that other streams share.
-    pub(super) fn copied_len(&self) -> usize {
+    pub(crate) fn copied_len(&self) -> usize {
         self.encoded.copied.len()
+    }
+
+    /// Returns the large values, to which the responses of other streams may refer too.
+    pub(crate) fn shared_values(&self) -> Vec<Bytes> {
+        self.encoded.shared.iter().map(|(_, value)| value.clone()).collect()
+    }
+
+    /// Returns the bytes that the caller of the pull still has memory for.
+    pub(super) fn free_bytes(&self) -> usize {
+        self.bytes_max.map_or(usize::MAX, |bytes_max| bytes_max.saturating_sub(self.len()))
+    }
+
+    /// Returns whether the caller of the pull lacks the memory for `events`. If so, the pull must end before them.
+    pub(super) fn withholds<'a>(
+        &mut self,
+        events: impl Iterator<Item = &'a Event>,
+        filter: Filter,
+    ) -> bool {
+        if self.bytes_max.is_none() {
+            return false;
+        }
+        let admitted = events.filter(|event| filter.admits(event));
+        let bytes: usize = admitted.map(|event| event.encoded_len(filter.prev_kv)).sum();
+        self.withheld_bytes = Some(bytes).filter(|bytes| *bytes > self.free_bytes());
+        self.withheld_bytes.is_some()
     }
 
     /// Takes the large revision that follows these responses.

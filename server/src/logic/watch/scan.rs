@@ -73,6 +73,11 @@ impl Scan {
         Self { stream: id, from, next, rows: Vec::new(), bytes_max, created_count, spans: None }
     }
 
+    /// Returns the bytes of rows at which a step ends. Their previous versions have the same limit.
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
     /// Reads the next rows. Returns whether the scan has ended, so that the stream can pull again.
     ///
     /// # Errors

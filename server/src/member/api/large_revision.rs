@@ -13,9 +13,9 @@ use super::errors::{Refusal, reply_too_large};
 use crate::logic::mvcc::Rows;
 use crate::logic::mvcc::read::ReadError;
 use crate::logic::watch::{LargeRevision, MESSAGE_BYTES_MAX, PIECE_BYTES, Piece, StreamId};
-use crate::member::net::{CallMemory, wait_for_read_turn};
+use crate::member::net::{fit_read_turn, wait_for_unmeasured_read_turn};
 
-/// The pieces of a large revision, which are on the account of the client until they are sent.
+/// The pieces of a large revision, each of which is read in a turn of its own.
 pub(super) type Pieces = BoxStream<'static, Result<Bytes, Status>>;
 
 struct Sending {
@@ -45,8 +45,11 @@ impl Sending {
         mut large: Box<LargeRevision>,
     ) -> Result<Option<(Bytes, Box<LargeRevision>)>, Status> {
         let Self { context, caller, stream } = self;
-        if large.is_sending() {
-            wait_for_read_turn(PIECE_BYTES).await;
+        let has_turn = large.is_sending();
+        if has_turn {
+            // A piece may end with a row and a previous version of any size.
+            let bytes_max = PIECE_BYTES + 2 * context.limits().request_bytes_max;
+            wait_for_unmeasured_read_turn(PIECE_BYTES, bytes_max).await;
         }
         loop {
             let view = Arc::clone(context.handle().view());
@@ -57,7 +60,10 @@ impl Sending {
             (large, piece) = context.step(large, may_wait, step).await?;
             match piece {
                 Ok(Piece::Bytes(piece)) if !piece.is_empty() => {
-                    return Ok(Some((CallMemory::current().hold_piece(piece, false), large)));
+                    if has_turn {
+                        fit_read_turn(piece.len());
+                    }
+                    return Ok(Some((piece, large)));
                 }
                 Ok(Piece::Bytes(_) | Piece::Counting) => tokio::task::yield_now().await,
                 Ok(Piece::TooLarge(bytes)) => {

@@ -18,9 +18,10 @@ use super::caller::Caller;
 use super::context::Context;
 use super::kv::header_revision;
 use super::request;
-use crate::logic::mvcc::read::{Pin, RangeRead, RangeSummary};
+use super::rows::renew_while_waiting;
+use crate::logic::mvcc::read::{CLIENT_STEP_BYTES_MAX, Pin, RangeRead, RangeSummary};
 use crate::logic::mvcc::{Revision, Rows};
-use crate::member::net::{CallMemory, wait_for_read_turn};
+use crate::member::net::{fit_read_turn, wait_for_unmeasured_read_turn};
 
 /// A message is sent when it has this many bytes of rows.
 const CHUNK_BYTES: usize = 512 * 1024;
@@ -64,6 +65,7 @@ pub(super) fn start(
 ) -> Result<RangeStream, Status> {
     let pin = Arc::new(context.pin_for_stream(request.revision)?);
     pin.name_client(format!("RangeStream for {}", caller.account));
+    renew_while_waiting(&pin);
     let header = context.header(header_revision(&context, request.revision, &pin));
     let at = Revision::end_of(pin.revision());
     let read = context.handle().view().range(request::query(&request), at, pin.clone());
@@ -84,25 +86,20 @@ async fn send(
     (mut read, pin): (RangeRead, Arc<Pin>),
     messages: &mpsc::Sender<Message>,
 ) -> Result<(), Status> {
-    let mut unsent = Unsent::default();
-    // A turn needs timers, which the simulator lacks.
-    let mut needs_turn = context.has_threads();
+    // The last step of a chunk may end with a row of any size.
+    let bytes_max = CHUNK_BYTES + CLIENT_STEP_BYTES_MAX + context.limits().request_bytes_max;
     loop {
-        if std::mem::take(&mut needs_turn) {
-            wait_for_read_turn(CHUNK_BYTES).await;
+        // A turn needs timers, which the simulator lacks.
+        if context.has_threads() {
+            wait_for_unmeasured_read_turn(CHUNK_BYTES, bytes_max).await;
         }
-        // The client may read as slowly as it likes, until the revision is compacted.
-        pin.renew();
-        let step = |read: &mut RangeRead, rows: &dyn Rows| {
-            let mut kvs = Vec::new();
-            read.step(rows, &mut kvs).map(|summary| (kvs, summary))
-        };
-        let result;
-        (read, result) = context.repeatable_step(read, step).await?;
-        let (kvs, summary) = result.map_err(|error| context.refuse_read(error))?;
-        CallMemory::current().add_rows(&kvs);
-        unsent.add(kvs);
-        while unsent.bytes >= CHUNK_BYTES || summary.is_some() {
+        let mut unsent = Unsent::default();
+        let summary;
+        (read, summary) = read_chunk(context, (read, &pin), &mut unsent).await?;
+        fit_read_turn(unsent.bytes);
+
+        // All rows leave in this turn, because no turn would cover a rest.
+        loop {
             let kvs = unsent.take_chunk();
             let is_last = summary.is_some() && unsent.kvs.is_empty();
             let response = match summary.filter(|_| is_last) {
@@ -115,9 +112,35 @@ async fn send(
             if messages.send(Ok(message)).await.is_err() || is_last {
                 return Ok(());
             }
-            // The turn ends with this message, so the next turn must not begin before the stream has passed it on.
+            // The message takes the current turn along, so the next turn must not begin before the stream has passed it on.
             drop(messages.reserve().await);
-            needs_turn = context.has_threads();
+            if unsent.kvs.is_empty() {
+                break;
+            }
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Reads rows until `unsent` has a chunk. Returns the summary if the range has ended.
+async fn read_chunk(
+    context: &Context,
+    (mut read, pin): (RangeRead, &Pin),
+    unsent: &mut Unsent,
+) -> Result<(RangeRead, Option<RangeSummary>), Status> {
+    loop {
+        // The client may read as slowly as it likes, until the revision is compacted.
+        pin.renew();
+        let step = |read: &mut RangeRead, rows: &dyn Rows| {
+            let mut kvs = Vec::new();
+            read.step(rows, &mut kvs).map(|summary| (kvs, summary))
+        };
+        let result;
+        (read, result) = context.repeatable_step(read, step).await?;
+        let (kvs, summary) = result.map_err(|error| context.refuse_read(error))?;
+        unsent.add(kvs);
+        if unsent.bytes >= CHUNK_BYTES || summary.is_some() {
+            return Ok((read, summary));
         }
         tokio::task::yield_now().await;
     }

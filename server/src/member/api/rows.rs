@@ -19,7 +19,7 @@ use crate::logic::mvcc::read::{
     CLIENT_STEP_BYTES_MAX, Pin, RangeRead, RangeSummary, ReadError, RowsSize, STEP_KEYS_MAX, View,
 };
 use crate::logic::mvcc::{RangeQuery, Revision, Rows};
-use crate::member::net::{CallMemory, wait_for_read_turn};
+use crate::member::net::{CallMemory, try_read_turn, wait_for_read_turn};
 
 /// The most bytes of rows that a call reads before it replies.
 const EARLY_BYTES_MAX: usize = 64 << 10;
@@ -236,9 +236,10 @@ impl<'a> RowReader<'a> {
         Ok(read)
     }
 
-    /// Returns the place for rows of this size, if they must be late.
+    /// Returns the place for rows of this size, if they must be late: they are large, or would have to wait for a turn.
     fn late_for(&self, size: RowsSize) -> Option<&'a LateReads> {
-        self.late.filter(|_| self.early_bytes + size.bytes > EARLY_BYTES_MAX)
+        let bytes = self.early_bytes + size.bytes;
+        self.late.filter(|_| size.bytes > 0 && (bytes > EARLY_BYTES_MAX || !try_read_turn(bytes)))
     }
 
     async fn read(
@@ -252,6 +253,9 @@ impl<'a> RowReader<'a> {
         if let Some(LateReads(reads)) = self.late_for(size) {
             source.rewind();
             pin.hand_to_client(format!("a large read for {}", CallMemory::current().account()));
+            if reads.lock().last().is_none_or(|last| !Arc::ptr_eq(&last.pin, &pin)) {
+                renew_while_waiting(&pin);
+            }
             let follows_write = self.follows_write;
             reads.lock().push(LateRead {
                 position,
@@ -280,6 +284,16 @@ impl<'a> RowReader<'a> {
             tokio::task::yield_now().await;
         }
     }
+}
+
+/// Renews `pin` while the reply of the current call waits for a turn. Does not prolong the life of the pin.
+pub(super) fn renew_while_waiting(pin: &Arc<Pin>) {
+    let pin = Arc::downgrade(pin);
+    CallMemory::current().renew_while_waiting(move || {
+        if let Some(pin) = pin.upgrade() {
+            pin.renew();
+        }
+    });
 }
 
 impl LateRead {

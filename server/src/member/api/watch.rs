@@ -2,7 +2,7 @@
 //!
 //! HTTP/2 polls the stream when the client can take more. Only then does the stream take requests, read
 //! history for watchers that lag, and encode events. So a client that does not read costs its cursors in the
-//! hub and one or two buffers.
+//! hub and one or two buffers. Large events also wait for their turn, in `watch_turns`.
 //!
 //! A watcher that loses its permission is cancelled. If the caller loses its login instead, as after a new password, the
 //! whole stream ends with `UNAVAILABLE`. The clients of etcd give up a cancelled watcher. After such an end, they log in
@@ -29,6 +29,7 @@ use super::caller::Caller;
 use super::context::Context;
 use super::errors::{Refusal, reply_too_large};
 use super::large_revision::{self, Pieces};
+use super::watch_turns::Turns;
 use crate::logic::auth::{Access, AuthStore, Rights};
 use crate::logic::mvcc::{KeyRange, RangeEnd, Rows, RowsError};
 use crate::logic::watch::{
@@ -36,7 +37,7 @@ use crate::logic::watch::{
     Pulled, Responses, Scan, StreamId,
 };
 use crate::member::load::Name;
-use crate::member::net::{Account, Held};
+use crate::member::net::Held;
 use crate::member::runtime::handle::Handle;
 
 /// Steps of work after which other streams get their turn.
@@ -84,6 +85,8 @@ pub(crate) struct WatchStream {
     judged_by: Option<Arc<AuthStore>>,
     /// Counts the watchers on the client's account.
     watchers: Held,
+    /// `None` for a stream of a service, whose events are small and must not wait behind other clients.
+    turns: Option<Turns>,
 }
 
 impl WatchStream {
@@ -105,6 +108,7 @@ impl WatchStream {
             step: None,
             unsent: VecDeque::new(),
             large: None,
+            turns: None,
         }
     }
 
@@ -119,6 +123,8 @@ impl WatchStream {
         let mut stream = Self::new(context, caller, id);
         stream.requests = Some(requests);
         stream.progress_interval = progress_interval;
+        let handle = stream.context.handle().clone();
+        stream.turns = Some(Turns::new(move || hub(&handle).renew_pin(id)));
         stream
     }
 
@@ -149,11 +155,17 @@ impl WatchStream {
             {
                 return Poll::Ready(piece);
             }
+            if let Some(turns) = &mut self.turns {
+                turns.end_sending();
+            }
             self.large = None;
             let mut responses = ready!(self.poll_responses(cx))?;
             let begin = |large| large_revision::begin(&self.context, &self.caller, self.id, large);
             self.large = responses.take_large().map(begin);
-            self.unsent = hold(responses, &self.caller.account);
+            if let Some(turns) = &mut self.turns {
+                turns.begin_sending(&responses, self.large.is_some());
+            }
+            self.unsent = responses.into_pieces();
         }
     }
 
@@ -176,6 +188,9 @@ impl WatchStream {
         cx: &mut TaskContext<'_>,
     ) -> Poll<Result<Responses, Status>> {
         for _ in 0..STEPS_PER_POLL {
+            if let Some(turns) = &mut self.turns {
+                ready!(turns.poll_wait(cx));
+            }
             self.poll_requests(cx)?;
             self.poll_progress(cx);
             let mut responses = Responses::new(self.head());
@@ -195,12 +210,18 @@ impl WatchStream {
                 Pulled::Idle if responses.is_empty() && self.judged_by.is_none() => {
                     return Poll::Ready(Err(Refusal::LOGIN_ENDED.into()));
                 }
-                Pulled::Idle if responses.is_empty() => return Poll::Pending,
+                Pulled::Idle if responses.is_empty() => {
+                    self.turns.iter_mut().for_each(Turns::give_up);
+                    return Poll::Pending;
+                }
                 Pulled::Idle | Pulled::More => {}
             }
             if !responses.is_empty() || responses.large.is_some() {
                 self.context.load().count_events(&self.caller, &responses.deliveries);
                 return Poll::Ready(Ok(responses));
+            }
+            if let Some((turns, bytes)) = self.turns.as_mut().zip(responses.withheld_bytes) {
+                turns.ask(bytes);
             }
         }
         cx.waker().wake_by_ref();
@@ -209,7 +230,8 @@ impl WatchStream {
 
     /// Pulls the next responses. First cancels the watchers that have lost their permission.
     fn pull(&mut self, responses: &mut Responses, cx: &TaskContext<'_>) -> Pulled {
-        let Self { context, caller, judged_by: last_judged_by, .. } = self;
+        let Self { context, caller, judged_by: last_judged_by, turns, .. } = self;
+        responses.bytes_max = turns.as_ref().and_then(Turns::pull_bytes_max);
         let compacted = context.handle().view().compact_revision();
         hub(context.handle()).pull_checked(self.id, responses, cx.waker(), |watchers| {
             let Some(judged_by) = last_judged_by else { return };
@@ -251,11 +273,18 @@ impl WatchStream {
     fn poll_scan(&mut self, cx: &mut TaskContext<'_>) -> Poll<Result<Option<Scan>, Status>> {
         if let Some(scan) = self.scan.take() {
             let context = self.context.clone();
+            let account = self.turns.is_some().then(|| self.caller.account.clone());
             self.step = Some(Box::pin(async move {
                 let handle = context.handle().clone();
                 let may_wait = !handle.view().holds_all_rows();
                 // No account counts the rows of an incomplete scan, so the scan must not queue for another turn.
                 let steps = if may_wait && context.has_threads() { SCAN_STEPS_MAX } else { 1 };
+                // The rows of a scan, and their previous versions, may each end with a row of any size.
+                let bytes_max = 2 * (scan.bytes_max() + context.limits().request_bytes_max);
+                let _turn = match account.filter(|_| steps > 1) {
+                    Some(account) => Some(account.scan_turn(bytes_max).await),
+                    None => None,
+                };
                 let step = move |scan: &mut Scan, rows: &dyn Rows| {
                     let mut results =
                         (0..steps).map(|_| scan.step(hub(&handle), handle.view(), rows));
@@ -400,14 +429,6 @@ impl Drop for WatchStream {
         hub(self.context.handle()).close(self.id);
         self.context.load().close_watch_stream(self.id);
     }
-}
-
-/// Returns the pieces of responses, which are on the account of the client until they are sent.
-fn hold(responses: Responses, account: &Account) -> VecDeque<Bytes> {
-    // Only this stream has read these events, although its cache may share them.
-    let may_be_shared = !responses.has_history;
-    let pieces = responses.into_pieces().into_iter();
-    pieces.map(|piece| account.hold_piece(piece, false, may_be_shared)).collect()
 }
 
 /// Returns whether a new login may lift a refusal.

@@ -18,7 +18,7 @@ use crate::member::api::context::Context as ApiContext;
 use crate::member::api::errors::{Refusal, reply_beyond_budget};
 use crate::member::api::methods::METHODS;
 use crate::member::load::{Counts, Measure};
-use crate::member::net::{Account, CallMemory};
+use crate::member::net::{Account, CallMemory, Flow, Outflow};
 use crate::telemetry::{MethodKind, MethodMetrics, Metrics, code_name};
 
 /// A longer error text is cut off. Such a text quotes the request, and no account counts it while it waits in h2.
@@ -230,10 +230,20 @@ fn is_unary(method: usize) -> bool {
     METHODS[method].2 == MethodKind::Unary
 }
 
+fn flow_of(method: usize) -> Flow {
+    match METHODS[method] {
+        (_, _, MethodKind::Unary) => Flow::Unary,
+        (_, "LeaseKeepAlive", _) => Flow::Replies,
+        _ => Flow::Stream,
+    }
+}
+
 /// The body of a reply: a status page, JSON, or the messages and trailers of a recorded call.
 pub struct ReplyBody {
     inner: tonic::body::Body,
     call: Option<CallRecord>,
+    /// `None` if the gateway passes the pieces on, and for a page until it is [counted](ReplyBody::counted).
+    outflow: Option<Outflow>,
     /// The whole body, if no account counts it yet.
     uncounted: Option<Bytes>,
 }
@@ -245,18 +255,26 @@ impl ReplyBody {
 
     pub(super) fn whole(text: Bytes) -> Self {
         let inner = tonic::body::Body::new(Full::new(text.clone()));
-        Self { inner, call: None, uncounted: Some(text) }
+        Self { uncounted: Some(text), ..Self::unrecorded(inner) }
     }
 
     /// Puts a page on `account` until it is sent. Other bodies count their pieces themselves.
     pub(crate) fn counted(self, account: &Account) -> Self {
-        let Some(text) = self.uncounted.clone() else { return self };
-        let text = account.hold_piece(text, true, false);
-        Self::unrecorded(tonic::body::Body::new(Full::new(text)))
+        let Some(text) = self.uncounted.clone().filter(|text| !text.is_empty()) else {
+            return self;
+        };
+        let mut outflow = Outflow::new(account.hold_call(), Flow::Unary, true);
+        outflow.push(text);
+        Self { outflow: Some(outflow), ..Self::unrecorded(tonic::body::Body::empty()) }
     }
 
     pub(super) fn unrecorded(inner: tonic::body::Body) -> Self {
-        Self { inner, call: None, uncounted: None }
+        Self { inner, call: None, outflow: None, uncounted: None }
+    }
+
+    /// Returns the memory of the call, unless the request was refused before it became one.
+    pub(super) fn memory(&self) -> Option<CallMemory> {
+        self.call.as_ref().map(|call| call.memory.clone())
     }
 
     /// Wraps the reply to a call. Without messages the status is in the headers already.
@@ -268,7 +286,14 @@ impl ReplyBody {
             call.end(code);
             shorten_error(reply.headers_mut());
         }
-        reply.map(|inner| Self { inner, call: Some(call), uncounted: None })
+        let outflow = (!call.memory.is_translated())
+            .then(|| Outflow::new(call.memory.clone(), flow_of(call.method), true));
+        reply.map(|inner| Self { inner, call: Some(call), outflow, uncounted: None })
+    }
+
+    /// Returns how the reply to the call produces its pieces.
+    pub(super) fn flow(&self) -> Flow {
+        self.call.as_ref().map_or(Flow::Unary, |call| flow_of(call.method))
     }
 
     /// Wraps the refusal of a request that is not recorded, because it is not a call.
@@ -295,21 +320,17 @@ fn shorten_error(headers: &mut HeaderMap) {
     }
 }
 
-impl Body for ReplyBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Self { inner, call, .. } = &mut *self;
+impl ReplyBody {
+    /// Returns the next frame of the service, and records it.
+    fn poll_inner(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Self { inner, call, .. } = self;
         let mut poll = || Pin::new(&mut *inner).poll_frame(cx);
         let Some(call) = call else { return poll() };
         let mut frame = ready!(call.memory.sync_scope(poll));
         if call.may_refuse_reply()
             && let Some(Ok(piece)) = &frame
             && let Some(bytes) = piece.data_ref().map(Bytes::len)
+            && call.memory.turn().is_none()
             && !call.account.has_room(bytes)
         {
             // The budget would close the connection, and the client would try again.
@@ -320,6 +341,8 @@ impl Body for ReplyBody {
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
                     call.sent(data);
+                    // From here on, the piece counts instead of its rows.
+                    call.memory.replace(data.len(), 0);
                 }
                 if let Some(trailers) = frame.trailers_mut()
                     && let Some(code) = code_in(trailers)
@@ -331,23 +354,45 @@ impl Body for ReplyBody {
             Some(Err(status)) => call.end(status.code()),
             None => call.end(Code::Ok),
         }
-        // The pieces of a watch stream are on the account already.
-        let is_held = METHODS[call.method].1 == "Watch";
-        let hold = |data: Bytes| {
-            if is_held {
-                return data;
+        Poll::Ready(frame)
+    }
+
+    fn unsent_bytes(&self) -> usize {
+        self.outflow.as_ref().map_or(0, Outflow::unsent_bytes)
+    }
+}
+
+impl Body for ReplyBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        loop {
+            if let Some(outflow) = &mut self.outflow
+                && let Some(slice) = ready!(outflow.poll_slice(cx))
+            {
+                return Poll::Ready(Some(Ok(Frame::data(slice))));
             }
-            call.memory.hold_piece(data, is_unary(call.method))
-        };
-        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(hold))))
+            let frame = ready!(self.poll_inner(cx));
+            let Some(outflow) = &mut self.outflow else { return Poll::Ready(frame) };
+            match frame.map(|frame| frame.map(Frame::into_data)) {
+                Some(Ok(Ok(piece))) => outflow.push(piece),
+                Some(Ok(Err(trailers))) => return Poll::Ready(Some(Ok(trailers))),
+                Some(Err(status)) => return Poll::Ready(Some(Err(status))),
+                None => return Poll::Ready(None),
+            }
+        }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
+        self.unsent_bytes() == 0 && self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
+        self.inner.size_hint() + SizeHint::with_exact(self.unsent_bytes() as u64)
     }
 }
 

@@ -295,6 +295,8 @@ impl Api {
                 Box::pin(large_reply::answer(context, request, |it| Kv::delete_range(&kv, it)))
                     .await
             }
+            "Put" => Box::pin(large_reply::answer(context, request, |it| Kv::put(&kv, it))).await,
+            "RangeStream" => Box::pin(super::range_stream::answer(&kv, request)).await,
             _ => return self.kv.clone().call(request).await,
         })
     }

@@ -4,7 +4,7 @@
 //! - `headers` reads content type, deadline and etcd's metadata.
 //! - `request_body` limits and counts requests, and `lists` measures them before they are decoded.
 //! - `body` records calls, and counts their replies.
-//! - `large_reply` and `watch` replace tonic's buffers where these would take too much memory.
+//! - `large_reply`, `range_stream` and `watch` replace tonic's buffers where these would take too much memory.
 //! - `gzip` decompresses requests.
 //! - `gateway` translates JSON requests into calls, and their replies into JSON.
 
@@ -16,6 +16,7 @@ mod gzip;
 mod headers;
 mod large_reply;
 mod lists;
+mod range_stream;
 mod request_body;
 mod watch;
 

@@ -47,7 +47,7 @@ impl Source {
     pub(super) fn call_memory(&self, account: &Account) -> CallMemory {
         match self {
             Self::Network(body) => body.memory.clone(),
-            Self::Translated(_) => account.hold_call(),
+            Self::Translated(_) => account.hold_call().translated(),
         }
     }
 }

@@ -153,7 +153,7 @@ impl Listener {
         });
         tokio::select! {
             never = accepting => match never {},
-            never = port.memory.follow_free_memory() => match never {},
+            never = port.memory.supervise() => match never {},
             _ = stop.wait_for(|stop| *stop) => {}
         }
         drop(self);

@@ -81,7 +81,7 @@ impl Acceptor {
 
     /// Lets handshakes take a quarter as much memory as the listener's clients, if that is more than the default.
     pub(crate) fn beside(self, clients: &ClientMemory) -> Self {
-        let bytes_max = HANDSHAKES_BYTES_MIN.max(clients.bytes_max() / 4);
+        let bytes_max = HANDSHAKES_BYTES_MIN.max(clients.assured_bytes() / 4);
         Self { handshakes: ClientMemory::new(bytes_max), ..self }
     }
 

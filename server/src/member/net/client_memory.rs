@@ -1,43 +1,41 @@
-//! The memory that callers take: connections, requests without a reply, and replies that no client has read yet.
+//! The account of each connection, on which its memory counts for the budget of its listener.
 //!
-//! Each connection has an account. If all connections of a listener together take more than its budget, `budget` closes
-//! some. So a client that reads nothing neither ends the member nor slows other clients down. A client that reads holds
-//! little, because large replies wait for their turn piece by piece.
+//! `budget` states the rule: large responses wait for their turn, and only stopped clients and callers that do not fit are
+//! closed. So a client that reads nothing neither ends the member nor keeps its memory from other clients.
 //!
 //! A connection with many bytes of proposals waits: the server reads nothing further from it until the log has taken
 //! some. So the requests of a client that only writes wait in its socket, and then in the client.
 //!
-//! `intake` counts the bytes that hyper holds. A call counts its request, and the rows of its reply until they are
-//! sent. Then the pieces count that wait in HTTP/2 for the client. `socket_memory` counts what waits in the kernel.
-//!
-//! The accounts are estimates. Streams share the large values of new events, so a shared piece of a watch response
-//! counts at most [`SHARED_BYTES_MAX`].
+//! `intake` counts the bytes that hyper holds. `call_memory` counts a request, and the rows of a small reply. A `turn` counts
+//! the pieces of a large reply, and `socket_memory` what waits in the kernel. All of these are estimates.
 
 use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_transport::Certificate;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, PollSemaphore};
 
-use super::budget::{Amount, Budget, Flags};
-use super::large_reads::{ConnectionReads, ListenerReads};
+use super::budget::{Activity, Amount, BACKLOG_BYTES, Budget, Flags, Pool, Pressure};
+use super::call_memory::CallMemory;
+use super::socket_memory::Backlog;
+use super::turn::{Turn, WaitingResponses};
 use crate::config::process_memory;
-use crate::member::fair::{Client, user_id};
+use crate::member::fair::{Client, FairSemaphore, Permit, user_id};
 
 /// The memory of a call beside its messages, in bytes.
-const CALL_BYTES: usize = 6 << 10;
+pub(super) const CALL_BYTES: usize = 6 << 10;
 /// The memory of a piece of a stream beside its bytes. The stream itself counts as a call.
 const PIECE_BYTES: usize = 1 << 10;
 /// The unary calls of one connection that may wait for their reply or for the client to read it.
 pub(crate) const CALLS_MAX: usize = 10_000;
-const SHARED_BYTES_MAX: usize = 64 << 10;
 /// The most bytes of proposals that one connection may have in the log's queue, and the least in a small budget.
 const PROPOSAL_BYTES_MAX: usize = 8 << 20;
 const PROPOSAL_BYTES_MIN: usize = 1 << 20;
@@ -50,23 +48,23 @@ pub(crate) const STRANGER_BYTES_MAX: usize = 16 << 20;
 /// The memory of a connection that reads `/metrics`, with all optional histograms.
 const SCRAPE_BYTES_MAX: usize = 1 << 20;
 
-/// The time between two measurements of the free memory, while the connections hold more than is assured, and otherwise.
-const STRETCHED_PAUSE: Duration = Duration::from_millis(50);
-const RELAXED_PAUSE: Duration = Duration::from_secs(2);
+/// The time between two measurements of the free memory, unless memory is scarce.
+const MEASURE_PAUSE: Duration = Duration::from_secs(2);
 
 /// Numbers the connections of all listeners. 0 stands for a caller without a connection.
 static NEXT_CONNECTION: AtomicU64 = AtomicU64::new(1);
 
-tokio::task_local! {
-    /// The call that the task answers.
-    static CALL: CallMemory;
-}
-
 /// The accounts of all connections. Cheap to clone.
-#[derive(Clone, Default)]
-pub struct ClientMemory {
-    budget: Arc<Mutex<Budget>>,
-    large_reads: ListenerReads,
+#[derive(Clone)]
+pub struct ClientMemory(Arc<Shared>);
+
+struct Shared {
+    budget: Mutex<Budget>,
+    pressure: Arc<Pressure>,
+    /// Limits the history that watches read from the disk at one time.
+    scans: FairSemaphore,
+    /// The time of the first [`Budget::tick`], from which the budget's clock counts.
+    started_at: Mutex<Option<Instant>>,
 }
 
 /// The account of a connection. Cheap to clone. After the end of the connection it does nothing.
@@ -87,7 +85,10 @@ struct Owner {
     connection: u64,
     /// The user that the connection has last proved to be.
     user: AtomicU64,
-    sent_bytes: AtomicU64,
+    /// The socket has so many responses that a tight send pool gives it no more.
+    is_backed_up: AtomicBool,
+    /// Signals the end of that state.
+    drained: Notify,
     stop: CancellationToken,
 }
 
@@ -96,26 +97,11 @@ struct Turns {
     proposals: Arc<Semaphore>,
     proposal_bytes_max: usize,
     logins: Semaphore,
-    large_reads: ConnectionReads,
+    responses: WaitingResponses,
 }
 
 /// An open connection, whose account is removed when this is dropped.
 pub struct OpenAccount(Account);
-
-/// The memory of one call, which counts until the last clone is dropped.
-#[derive(Clone, Default)]
-pub(crate) struct CallMemory(Arc<Mutex<Call>>);
-
-#[derive(Default)]
-struct Call {
-    held: Held,
-    /// The bytes of [`CallMemory::keep`].
-    kept_bytes: usize,
-    /// The bytes of [`CallMemory::replace`].
-    passing_bytes: usize,
-    /// The sender of [`CallMemory::until_sent`], which the next piece of the reply takes.
-    unsent: Option<oneshot::Sender<Infallible>>,
-}
 
 /// Memory on an account, until this is dropped.
 #[derive(Default)]
@@ -133,60 +119,99 @@ impl<T> AsRef<[u8]> for Unsent<T> {
     }
 }
 
+/// Returns `bytes`, which keep `owner` alive until they are dropped.
+pub(super) fn keep_with(bytes: Bytes, owner: impl Send + 'static) -> Bytes {
+    Bytes::from_owner(Unsent(bytes, owner))
+}
+
+fn scan_bytes_max(budget: &Budget) -> usize {
+    (budget.assured_bytes() / 4).max(1)
+}
+
+impl Default for ClientMemory {
+    fn default() -> Self {
+        Self::within(Budget::default())
+    }
+}
+
 impl ClientMemory {
     /// Returns accounts that may have `bytes_max` together. 0 stands for a quarter of the memory that the process may use,
     /// and more while that memory is free.
     pub fn new(bytes_max: usize) -> Self {
-        let budget = match bytes_max {
+        Self::within(match bytes_max {
             0 => Budget::elastic(
                 process_memory::limit_bytes(),
                 process_memory::present_limit_bytes,
                 process_memory::free_bytes,
             ),
             _ => Budget::new(bytes_max),
-        };
-        let large_reads = ListenerReads::within(budget.bytes_max());
-        Self { budget: Arc::new(Mutex::new(budget)), large_reads }
+        })
     }
 
     /// Returns the accounts of a metrics listener, on which many small requests cannot displace a scrape.
     pub(crate) fn for_probes(clients: &Self) -> Self {
-        let budget = Budget::new(clients.bytes_max().min(STRANGER_BYTES_MAX));
-        Self {
-            budget: Arc::new(Mutex::new(budget.with_usual(SCRAPE_BYTES_MAX))),
-            ..Self::default()
-        }
+        let bytes_max = clients.assured_bytes().min(STRANGER_BYTES_MAX);
+        Self::within(Budget::for_probes(bytes_max, SCRAPE_BYTES_MAX))
+    }
+
+    fn within(budget: Budget) -> Self {
+        Self(Arc::new(Shared {
+            pressure: budget.pressure(),
+            scans: FairSemaphore::new(scan_bytes_max(&budget)),
+            budget: Mutex::new(budget),
+            started_at: Mutex::default(),
+        }))
     }
 
     pub(crate) fn bytes_max(&self) -> usize {
-        self.budget.lock().bytes_max()
+        self.0.budget.lock().bytes_max()
     }
 
-    /// Adapts an elastic budget to the memory limit and to the rest of the member, even while all clients are quiet.
-    pub(crate) async fn follow_free_memory(&self) -> Infallible {
-        while self.budget.lock().is_elastic() {
-            let is_stretched = self.budget.lock().measure();
-            let assured_bytes = self.budget.lock().assured_bytes();
-            self.large_reads.fit(assured_bytes);
-            tokio::time::sleep(if is_stretched { STRETCHED_PAUSE } else { RELAXED_PAUSE }).await;
+    /// Returns the bytes below which the budget never shrinks.
+    pub(crate) fn assured_bytes(&self) -> usize {
+        self.0.budget.lock().assured_bytes()
+    }
+
+    /// Measures the speed of the clients. Also adapts an elastic budget to the memory limit and to the rest of the member,
+    /// even while all clients are quiet. Several listeners may run this for one budget.
+    pub(crate) async fn supervise(&self) -> Infallible {
+        let Shared { budget, scans, started_at, .. } = &*self.0;
+        let mut measure_at = Instant::now();
+        let mut activity = Activity::Quiet;
+        loop {
+            let now = Instant::now();
+            if now >= measure_at || activity == Activity::Scarce {
+                measure_at = now + MEASURE_PAUSE;
+                let mut budget = budget.lock();
+                budget.measure();
+                scans.set_capacity(scan_bytes_max(&budget));
+            }
+            let since_start = now.duration_since(*started_at.lock().get_or_insert(now));
+            activity = budget.lock().tick(since_start.as_millis() as u64);
+            let pause = match activity {
+                Activity::Scarce => Duration::from_millis(50),
+                Activity::Sending => Duration::from_millis(250),
+                Activity::Quiet => Duration::from_secs(1),
+            };
+            tokio::time::sleep(pause).await;
         }
-        std::future::pending().await
     }
 
     /// Opens the account of the client at `address`. The receiver gets the bytes on the account once the connection must be closed.
     pub fn open(&self, address: &str) -> (OpenAccount, oneshot::Receiver<usize>) {
         let (close, closed) = oneshot::channel();
         let flags = Arc::new(Flags::default());
-        let id = self.budget.lock().open(Arc::clone(&flags), close);
+        let id = self.0.budget.lock().open(Arc::clone(&flags), close);
         let owner = Owner {
             memory: self.clone(),
             id,
             address: address.to_owned(),
             flags,
-            turns: Turns::within(self.budget.lock().assured_bytes()),
+            turns: Turns::within(self.assured_bytes()),
             connection: NEXT_CONNECTION.fetch_add(1, Relaxed),
             user: AtomicU64::default(),
-            sent_bytes: AtomicU64::default(),
+            is_backed_up: AtomicBool::default(),
+            drained: Notify::new(),
             stop: CancellationToken::new(),
         };
         (OpenAccount(Account { owner: Arc::new(owner), certificate: None }), closed)
@@ -219,7 +244,7 @@ impl Turns {
             proposals: Arc::new(Semaphore::new(proposal_bytes_max)),
             proposal_bytes_max,
             logins: Semaphore::new(LOGINS_MAX),
-            large_reads: ConnectionReads::default(),
+            responses: WaitingResponses::default(),
         }
     }
 }
@@ -258,17 +283,80 @@ impl Account {
         Client { user: self.owner.user.load(Relaxed), connection: self.owner.connection }
     }
 
-    pub(super) fn large_reads(&self) -> (&ListenerReads, &ConnectionReads) {
-        (&self.owner.memory.large_reads, &self.owner.turns.large_reads)
+    /// Runs `action` under the budget's lock, with the ID of this connection.
+    pub(super) fn with_budget<T>(&self, action: impl FnOnce(&mut Budget, u64) -> T) -> T {
+        action(&mut self.owner.memory.0.budget.lock(), self.owner.id)
+    }
+
+    pub(super) fn pressure(&self) -> &Pressure {
+        &self.owner.memory.0.pressure
+    }
+
+    /// Returns the largest response that needs no turn now.
+    pub(crate) fn small_bytes(&self) -> usize {
+        self.pressure().small_bytes()
+    }
+
+    /// Returns whether a large response must get its turn before it is encoded. If not, it may take the turn afterwards.
+    pub(crate) fn must_ask_before_encoding(&self) -> bool {
+        self.pressure().is_tight(Pool::Read)
+    }
+
+    pub(super) fn waiting_responses(&self) -> &WaitingResponses {
+        &self.owner.turns.responses
+    }
+
+    /// Waits until a watch may read up to `bytes` of history from the disk.
+    ///
+    /// Such a turn ends with the read and never waits for a client, so it has a queue of its own. Otherwise the few events
+    /// that a new watcher has missed would wait behind the lists of slow clients.
+    pub(crate) async fn scan_turn(&self, bytes: usize) -> Permit {
+        self.owner.memory.0.scans.acquire(self.client(), bytes).await
     }
 
     pub(super) fn note_sent(&self, bytes: usize) {
-        self.owner.sent_bytes.fetch_add(bytes as u64, Relaxed);
+        self.owner.flags.sent_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
     /// Returns the bytes that the socket has taken.
     pub(super) fn sent_bytes(&self) -> u64 {
-        self.owner.sent_bytes.load(Relaxed)
+        self.owner.flags.sent_bytes.load(Relaxed)
+    }
+
+    /// Notes the responses that wait in the socket. Returns whether they hold the next ones back.
+    pub(super) fn note_backlog(&self, backlog: Backlog) -> bool {
+        let Owner { flags, is_backed_up, drained, .. } = &*self.owner;
+        flags.queued_bytes.store(backlog.queued_bytes as u64, Relaxed);
+        // A few bytes are always on their way over a far link. Many unacknowledged bytes may also mean a dead host.
+        let has_waiting_bytes = backlog.unsent_bytes > 0 || backlog.queued_bytes >= BACKLOG_BYTES;
+        flags.has_backlog.store(backlog.is_write_blocked || has_waiting_bytes, Relaxed);
+
+        let is_full = backlog.is_write_blocked
+            || self.pressure().is_backed_up(backlog.unsent_bytes, backlog.queued_bytes);
+        if is_backed_up.swap(is_full, Relaxed) && !is_full {
+            drained.notify_waiters();
+        }
+        self.is_held_back()
+    }
+
+    /// Returns whether the send pool is tight, and this socket already has its part.
+    pub(super) fn is_held_back(&self) -> bool {
+        self.owner.is_backed_up.load(Relaxed) && self.pressure().is_tight(Pool::Send)
+    }
+
+    /// Waits until the socket may take more in a tight send pool.
+    ///
+    /// All waiting streams go on together, even if the first fills the socket again. So a list cannot starve a watch.
+    pub(super) async fn socket_drained(&self) {
+        let drained = self.owner.drained.notified();
+        if self.owner.is_backed_up.load(Relaxed) {
+            drained.await;
+        }
+    }
+
+    /// Returns whether the client has lately taken none of the bytes that are ready for it.
+    pub(super) fn is_stuck(&self) -> bool {
+        self.with_budget(|budget, id| budget.is_stuck(id))
     }
 
     /// Ends the calls of this connection that would wait for ever.
@@ -288,26 +376,21 @@ impl Account {
 
     /// Returns whether the connection may hold `bytes` more. If not, a refusal of the request keeps the connection open.
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
-        bytes <= SMALL_STEP_BYTES || self.owner.memory.budget.lock().has_room(self.owner.id, bytes)
+        bytes <= SMALL_STEP_BYTES || self.with_budget(|budget, id| budget.has_room(id, bytes))
     }
 
     /// Notes bytes from the client. They fill memory that the account may have counted long ago.
     pub(super) fn note_received(&self, bytes: usize) {
-        self.owner.memory.budget.lock().note_filled(bytes);
-    }
-
-    /// Notes whether the client has stopped reading its responses.
-    pub(super) fn note_stalled(&self, is_stalled: bool) {
-        self.owner.flags.is_stalled.store(is_stalled, Relaxed);
+        self.with_budget(|budget, _| budget.note_filled(bytes));
     }
 
     /// Takes the connection out of the budget.
     pub(super) fn exempt(&self) {
-        self.owner.memory.budget.lock().close(self.owner.id);
+        self.with_budget(Budget::close);
     }
 
     fn held(&self) -> Amount {
-        self.owner.memory.budget.lock().held(self.owner.id)
+        self.with_budget(|budget, id| budget.held(id))
     }
 
     /// Returns how many unary calls wait for a reply, or for the client to read it.
@@ -353,96 +436,37 @@ impl Account {
         self.hold(Amount { bytes, ..Amount::default() })
     }
 
-    fn hold_request(&self, bytes: usize, is_unary: bool) -> Held {
-        self.hold(Amount { bytes, requests: 1, calls: is_unary.into() })
-    }
-
     pub(crate) fn hold_call(&self) -> CallMemory {
-        let held = self.hold_request(CALL_BYTES, false);
-        CallMemory(Arc::new(Mutex::new(Call {
-            held,
-            kept_bytes: 0,
-            passing_bytes: 0,
-            unsent: None,
-        })))
+        CallMemory::new(self.hold(Amount { bytes: CALL_BYTES, requests: 1, ..Amount::default() }))
     }
 
-    /// Returns a piece of a reply that is on the account until it is sent.
-    pub(crate) fn hold_piece(&self, piece: Bytes, is_unary: bool, may_be_shared: bool) -> Bytes {
-        let is_shared = may_be_shared && !piece.is_unique();
-        let bytes = if is_shared { piece.len().min(SHARED_BYTES_MAX) } else { piece.len() };
+    /// Returns a message of the client that is on the account until it is dropped.
+    pub(crate) fn hold_message(&self, message: Bytes) -> Bytes {
+        let bytes = PIECE_BYTES + message.len();
+        keep_with(message, self.hold(Amount { bytes, requests: 1, ..Amount::default() }))
+    }
+
+    /// Returns a small piece of a reply for hyper, which is on the account until it is sent.
+    pub(crate) fn hold_piece(&self, piece: Bytes, is_unary: bool) -> Bytes {
+        let held = self.hold_ready(piece.len(), is_unary);
+        keep_with(piece, held)
+    }
+
+    /// Returns a slice of a large reply for hyper, which keeps its turn until it is sent.
+    pub(super) fn hold_slice(&self, slice: Bytes, is_unary: bool, turn: Turn) -> Bytes {
+        keep_with(slice, (self.hold_ready(0, is_unary), turn))
+    }
+
+    fn hold_ready(&self, bytes: usize, is_unary: bool) -> Held {
         // A unary call has ended with its piece, but hyper keeps its memory.
         let beside_bytes = if is_unary { CALL_BYTES } else { PIECE_BYTES };
-        let held = self.hold_request(beside_bytes + bytes, is_unary);
-        Bytes::from_owner(Unsent(piece, held))
-    }
-}
-
-impl CallMemory {
-    /// Returns the memory of the call that this task answers.
-    pub(crate) fn current() -> Self {
-        CALL.try_with(Self::clone).unwrap_or_default()
-    }
-
-    pub(crate) fn account(&self) -> Account {
-        self.0.lock().held.account.clone()
-    }
-
-    /// Returns a channel that closes once the next piece of [`CallMemory::hold_piece`] is sent, or the call ends without one.
-    pub(super) fn until_sent(&self) -> oneshot::Receiver<Infallible> {
-        let (unsent, sent) = oneshot::channel();
-        self.0.lock().unsent = Some(unsent);
-        sent
-    }
-
-    /// Moves a piece of the reply from the memory of the call to the account, until the piece is sent.
-    pub(crate) fn hold_piece(&self, mut piece: Bytes, is_unary: bool) -> Bytes {
-        self.replace(piece.len(), 0);
-        let mut call = self.0.lock();
-        if let Some(unsent) = call.unsent.take() {
-            piece = Bytes::from_owner(Unsent(piece, unsent));
-        }
-        call.held.account.hold_piece(piece, is_unary, false)
-    }
-
-    /// Runs `answer` as a part of this call.
-    pub(crate) async fn scope<T>(&self, answer: impl Future<Output = T>) -> T {
-        CALL.scope(self.clone(), answer).await
-    }
-
-    /// Polls the body of the reply as a part of this call.
-    pub(crate) fn sync_scope<T>(&self, poll: impl FnOnce() -> T) -> T {
-        CALL.sync_scope(self.clone(), poll)
-    }
-
-    /// Counts the call among the [`Account::calls`].
-    pub(crate) fn mark_unary(&self) {
-        let held = &mut self.0.lock().held;
-        held.set(Amount { calls: 1, ..held.amount });
-    }
-
-    pub(crate) fn add_rows(&self, rows: &[Bytes]) {
-        self.replace(0, rows.iter().map(|row| size_of::<Bytes>() + row.len()).sum());
-    }
-
-    /// Counts `new` bytes instead of at most `old` ones.
-    pub(crate) fn replace(&self, old: usize, new: usize) {
-        let mut call = self.0.lock();
-        call.passing_bytes = call.passing_bytes.saturating_sub(old) + new;
-        call.update();
-    }
-
-    /// Counts `new` bytes instead of `old` ones, which an earlier call has added. [`CallMemory::replace`] leaves them.
-    pub(crate) fn keep(&self, old: usize, new: usize) {
-        let mut call = self.0.lock();
-        call.kept_bytes = call.kept_bytes - old + new;
-        call.update();
-    }
-}
-
-impl Call {
-    fn update(&mut self) {
-        self.held.set_bytes(CALL_BYTES + self.kept_bytes + self.passing_bytes);
+        self.hold(Amount {
+            bytes: beside_bytes + bytes,
+            socket_bytes: 0,
+            requests: 1,
+            calls: is_unary.into(),
+            pieces: 1,
+        })
     }
 }
 
@@ -451,18 +475,35 @@ impl Held {
         self.set(Amount { bytes, ..self.amount });
     }
 
+    /// Counts memory of the connection, and the responses in its write buffers.
+    pub(super) fn set_buffers(&mut self, bytes: usize, socket_bytes: usize) {
+        self.set(Amount { bytes, socket_bytes, ..self.amount });
+    }
+
     /// Counts the queues of a socket. A response in the send queue is still an open request, so that the budget does not
     /// take its connection for an idle one.
     pub(super) fn set_socket(&mut self, receive_bytes: usize, send_bytes: usize) {
         let requests = usize::from(send_bytes > 0);
-        self.set(Amount { bytes: receive_bytes + send_bytes, requests, calls: 0 });
+        self.set(Amount {
+            bytes: receive_bytes,
+            socket_bytes: send_bytes,
+            requests,
+            ..self.amount
+        });
+    }
+
+    pub(super) fn mark_unary(&mut self) {
+        self.set(Amount { calls: 1, ..self.amount });
+    }
+
+    pub(super) fn account(&self) -> &Account {
+        &self.account
     }
 
     fn set(&mut self, amount: Amount) {
         let old = std::mem::replace(&mut self.amount, amount);
         if old != amount {
-            let Owner { memory, id, .. } = &*self.account.owner;
-            memory.budget.lock().change(*id, old, amount);
+            self.account.with_budget(|budget, id| budget.change(id, old, amount));
         }
     }
 }
@@ -497,23 +538,28 @@ mod tests {
     }
 
     #[test]
-    fn only_shared_values_of_events_count_little() {
-        let memory = ClientMemory::new(usize::MAX);
-        let (open, _closed) = memory.open("a");
-        let counted = |value: Bytes| {
-            let _piece = open.account().hold_piece(value, false, true);
-            open.account().held().bytes - PIECE_BYTES - TABLE_BYTES
+    fn value_that_turns_share_counts_once() {
+        let memory = ClientMemory::new(64 << 20);
+        let clients = [(); 100].map(|()| memory.open("a"));
+        let are_tight_with = |value: &dyn Fn() -> Bytes| {
+            let turns = clients.iter().map(|(open, _)| {
+                let mut turn = Turn::for_encoded(&open.account());
+                turn.fit(100, vec![value()]);
+                turn
+            });
+            let _turns: Vec<Turn> = turns.collect();
+            clients[0].0.account().must_ask_before_encoding()
         };
+        assert!(are_tight_with(&|| vec![1; 1 << 20].into()));
         let value = Bytes::from(vec![1; 1 << 20]);
-        assert_eq!(counted(value.clone()), SHARED_BYTES_MAX);
-        assert_eq!(counted(value), 1 << 20);
+        assert!(!are_tight_with(&|| value.clone()));
     }
 
     #[test]
     fn reply_is_held_until_it_is_sent() {
         let memory = ClientMemory::new(usize::MAX);
         let (open, _closed) = memory.open("a");
-        let piece = open.account().hold_piece(Bytes::from_static(b"reply"), true, false);
+        let piece = open.account().hold_piece(Bytes::from_static(b"reply"), true);
         let rest = piece.slice(2..);
         drop(piece);
         assert_eq!((open.account().calls(), &rest[..]), (1, &b"ply"[..]));

@@ -21,7 +21,8 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::client_memory::{Account, CallMemory, Held};
+use super::call_memory::CallMemory;
+use super::client_memory::{Account, Held};
 use super::meter::{FIELD_BYTES, Meter};
 
 /// The memory of a connection that has sent nothing.
@@ -204,7 +205,7 @@ impl State {
     fn update(&mut self) {
         let blocked_bytes = if self.is_write_blocked { BLOCKED_BYTES } else { 0 };
         let metered_bytes = self.meter.bytes() / STEP_BYTES * STEP_BYTES;
-        self.held.set_bytes(self.base_bytes + blocked_bytes + metered_bytes);
+        self.held.set_buffers(self.base_bytes + metered_bytes, blocked_bytes);
     }
 }
 

@@ -4,8 +4,8 @@
 //! - `threads` spreads the connections of clients over threads, and `scheduler` shares the time of each thread.
 //! - `acceptor` runs the TLS handshake, with the files that `tls` keeps current.
 //! - `connection_limit` keeps file descriptors free for the data.
-//! - `client_memory` counts the memory that callers take, and `budget` bounds it, by default within the free
-//!   memory. `large_reads` lets large replies wait for it.
+//! - `client_memory` and `call_memory` count the memory that callers take, and `budget` bounds it, by default within the free
+//!   memory. `turn` lets large responses wait for it, and `outflow` passes them on as their sockets have room.
 //! - `intake` adds the memory of hyper, which `meter` estimates. `socket_memory` adds the kernel's buffers.
 //! - `client_stream` lets requests wait whose client does not read.
 //! - `frames` and `authority` repair what h2 would refuse. `outbox` merges small writes.
@@ -14,34 +14,37 @@
 mod acceptor;
 mod authority;
 mod budget;
+mod call_memory;
 mod client_memory;
 mod client_stream;
 mod connection_limit;
 mod frames;
 mod intake;
-mod large_reads;
 mod listener;
 mod meter;
 mod outbox;
+mod outflow;
 mod prefix_first;
 mod scheduler;
 mod seldom;
 mod socket_memory;
 mod threads;
 mod tls;
+mod turn;
 
 pub(crate) use acceptor::{Acceptor, Decrypted, caller_ip};
+pub(crate) use call_memory::CallMemory;
 pub use client_memory::{Account, ClientMemory, OpenAccount};
-pub(crate) use client_memory::{CALLS_MAX, CallMemory, Held, STRANGER_BYTES_MAX};
+pub(crate) use client_memory::{CALLS_MAX, Held, STRANGER_BYTES_MAX};
 pub(crate) use client_stream::{ClientStream, Sender};
 pub(crate) use connection_limit::Slot;
 pub use connection_limit::{ConnectionLimit, TooFewFiles};
 pub(crate) use frames::FRAME_BYTES_MAX;
 pub(crate) use intake::{CountedBody, Intake, Metered};
-pub(crate) use large_reads::wait_for_read_turn;
 pub(crate) use listener::Stream;
 pub use listener::{ListenError, Listener};
 pub(crate) use outbox::COPY_SKEW_BYTES;
+pub(crate) use outflow::{Flow, Outflow};
 pub(crate) use prefix_first::PrefixFirst;
 pub(crate) use quorate_transport::Connector;
 pub(crate) use scheduler::{Share, use_reserve};
@@ -49,3 +52,6 @@ pub(crate) use seldom::seldom;
 pub(crate) use socket_memory::SocketMemory;
 pub(crate) use threads::{ClientThreads, runtime};
 pub(crate) use tls::{DialedWith, Tls, TlsPorts};
+pub(crate) use turn::{
+    Turn, fit_read_turn, try_read_turn, wait_for_read_turn, wait_for_unmeasured_read_turn,
+};

@@ -1,4 +1,4 @@
-//! Puts the kernel's buffers for a TCP connection on the account of that connection.
+//! Puts the kernel's buffers for a connection on the account of that connection.
 //!
 //! Cgroup v2 charges those buffers to the member's container, so they can get the member killed. They fill in two ways:
 //!
@@ -7,7 +7,7 @@
 //!   that the kernel has tuned it to, which can be many MiB.
 //!
 //! Small fixed buffers would bound both queues, but also the throughput of a client on a far link. So the kernel keeps
-//! tuning the buffers, and the member measures what they really hold. The budget then closes connections as usual.
+//! tuning the buffers, and the member measures what they really hold. Responses then wait for room in the budget.
 //!
 //! The queues also change while the connection's task sleeps, and no event reports that. So the member measures after
 //! each [`STEP_BYTES`] of traffic, and on a timer while the socket holds bytes or is not being read. An idle
@@ -22,7 +22,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use socket2::SockRef;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::either::Either;
@@ -35,8 +34,8 @@ const STEP_BYTES: usize = 16 << 10;
 /// The time between two measurements of a connection without traffic. It doubles from the first value to the second.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Once the pause has grown to this length, nothing has moved for about as long. A client with a send queue is then stalled.
-const STALLED_PAUSE: Duration = Duration::from_millis(500);
+/// The longest pause while responses wait for the socket to drain, which only a measurement shows.
+const HELD_BACK_PAUSE_MAX: Duration = Duration::from_millis(160);
 /// After a connection has ended, its client loses the rest of the last response if it takes none of it for this long.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -55,6 +54,15 @@ struct Queues {
     send_bytes: usize,
 }
 
+/// The responses that have reached the socket, and not yet the client. Counts bytes, and not their memory.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Backlog {
+    pub(super) unsent_bytes: usize,
+    /// Includes the bytes that are on their way.
+    pub(super) queued_bytes: usize,
+    pub(super) is_write_blocked: bool,
+}
+
 impl SocketMemory {
     pub(crate) fn new(
         stream: &ClientStream<Metered<Decrypted>>,
@@ -67,19 +75,22 @@ impl SocketMemory {
     pub(crate) async fn follow(&self, account: &Account, intake: &Intake) -> Infallible {
         let mut held = account.hold_bytes(0);
         let mut pause = PAUSE_MIN;
-        let mut queues = Queues::default();
+        let mut backlog = Backlog::default();
         loop {
             // Even the first measurement can find bytes, which have arrived before the connection was accepted.
-            let before = std::mem::replace(&mut queues, self.measure());
-            if queues.send_bytes != before.send_bytes {
+            let queues = self.measure();
+            held.set_socket(queues.receive_bytes, queues.send_bytes);
+            let before = std::mem::replace(&mut backlog, self.backlog(queues));
+            if backlog != before {
                 pause = PAUSE_MIN;
             }
-            account.note_stalled(queues.send_bytes > 0 && pause >= STALLED_PAUSE);
-            held.set_socket(queues.receive_bytes, queues.send_bytes);
+            if account.note_backlog(backlog) {
+                pause = pause.min(HELD_BACK_PAUSE_MAX);
+            }
 
             let traffic_bytes = intake.traffic_bytes();
             let has_traffic = || intake.traffic_bytes() - traffic_bytes >= STEP_BYTES as u64;
-            if queues == Queues::default() {
+            if queues == Queues::default() && !backlog.is_write_blocked {
                 until(|| has_traffic() || !intake.is_drained()).await;
             }
             // Without the box, each idle connection would keep the memory of a timer.
@@ -88,6 +99,16 @@ impl SocketMemory {
                 Err(_) => PAUSE_MAX.min(2 * pause),
             };
         }
+    }
+
+    fn backlog(&self, queues: Queues) -> Backlog {
+        let is_write_blocked = self.stream.is_write_blocked();
+        let read = |socket: SockRef<'_>| platform::socket_backlog_bytes(&socket);
+        let counted = (queues.send_bytes > 0).then(|| self.with_socket(read)).flatten();
+        // A Unix socket has no bytes on their way, so its whole queue waits for the client.
+        let (unsent_bytes, queued_bytes) =
+            counted.unwrap_or((queues.send_bytes, queues.send_bytes));
+        Backlog { unsent_bytes, queued_bytes, is_write_blocked }
     }
 
     /// Waits until the client has the last response of a connection that has ended, or has stopped reading it.
@@ -115,19 +136,21 @@ impl SocketMemory {
         !*self.stop.borrow() && self.measure().send_bytes > 0
     }
 
-    /// Returns empty queues for a Unix socket, and in a sandbox that does not report them.
+    /// Returns empty queues in a sandbox that does not report them.
     fn measure(&self) -> Queues {
-        self.with_tcp(read_queues).flatten().unwrap_or_default()
+        self.with_socket(read_queues).unwrap_or_default()
     }
 
-    fn with_tcp<T>(&self, action: impl FnOnce(&TcpStream) -> T) -> Option<T> {
+    fn with_socket<T>(&self, action: impl FnOnce(SockRef<'_>) -> T) -> T {
         self.stream.inspect(|metered| {
             let socket = match metered.get_ref() {
                 Either::Left(plaintext) => plaintext,
                 Either::Right(tls) => tls.get_ref().0.get_ref(),
             };
-            let Either::Left(tcp) = socket else { return None };
-            Some(action(tcp))
+            match socket {
+                Either::Left(tcp) => action(SockRef::from(tcp)),
+                Either::Right(unix) => action(SockRef::from(unix)),
+            }
         })
     }
 }
@@ -136,7 +159,7 @@ impl Drop for SocketMemory {
     fn drop(&mut self) {
         if self.holds_memory_after_close() {
             // With this option, the close resets the connection and frees the queue. After a failure, it is freed later.
-            let _ = self.with_tcp(|tcp| SockRef::from(tcp).set_linger(Some(Duration::ZERO)));
+            let _ = self.with_socket(|socket| socket.set_linger(Some(Duration::ZERO)));
         }
     }
 }
@@ -146,8 +169,8 @@ async fn until(condition: impl Fn() -> bool) {
     poll_fn(|_| if condition() { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 
-fn read_queues(tcp: &TcpStream) -> Option<Queues> {
-    let (receive_bytes, send_bytes) = platform::socket_queue_bytes(&SockRef::from(tcp))?;
+fn read_queues(socket: SockRef<'_>) -> Option<Queues> {
+    let (receive_bytes, send_bytes) = platform::socket_queue_bytes(&socket)?;
     Some(Queues {
         receive_bytes: receive_bytes / STEP_BYTES * STEP_BYTES,
         send_bytes: send_bytes / STEP_BYTES * STEP_BYTES,

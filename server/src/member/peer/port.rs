@@ -180,9 +180,7 @@ fn answer(
         let hold = move |frame: Frame<Bytes>| {
             // The closure keeps the memory of the call until the body ends.
             let _call = &memory;
-            frame.map_data(|data| {
-                caller.account.hold_piece(Bytes::copy_from_slice(&data), true, false)
-            })
+            frame.map_data(|data| caller.account.hold_piece(Bytes::copy_from_slice(&data), true))
         };
         Ok(response.map(|body| tonic::body::Body::new(body.map_frame(hold))))
     }

@@ -13,10 +13,12 @@ use super::routes::Route;
 use super::to_json::{JsonWriter, Written};
 use crate::member::api::errors::reply_beyond_budget;
 use crate::member::grpc::body::ReplyBody;
-use crate::member::net::{Account, CallMemory};
+use crate::member::net::{Account, CallMemory, Outflow};
 
 /// The bytes of JSON after which other clients get their turn.
 const STEP_BYTES: usize = 256 << 10;
+/// Fewer bytes of an incomplete reply wait for the rest.
+const PIECE_BYTES_MIN: usize = 16 << 10;
 
 pub(super) struct Replies {
     /// `None` after the end of the call.
@@ -28,7 +30,8 @@ pub(super) struct Replies {
     json: Vec<u8>,
     /// Whether each piece must be a whole reply.
     is_whole: bool,
-    is_unary: bool,
+    /// Keeps the JSON on the account, and in the turn of its call, until it is sent.
+    outflow: Outflow,
     account: Account,
     /// Counts `json`.
     memory: CallMemory,
@@ -42,26 +45,50 @@ impl Replies {
         account: Account,
     ) -> Self {
         let failure = failure_in(response.headers());
+        let call = response.body().memory().unwrap_or_else(|| account.hold_call());
+        let outflow = Outflow::new(call, response.body().flow(), !is_whole);
         Self {
             body: Some(response.into_body()).filter(|_| failure.is_none()),
             failure,
             writer: JsonWriter::new(route.reply(), route.has_reply_stream()),
             json: Vec::new(),
             is_whole,
-            is_unary: !route.has_reply_stream(),
+            outflow,
             memory: account.hold_call(),
             account,
         }
     }
 
     pub(super) fn is_between_messages(&self) -> bool {
-        self.writer.is_between_messages()
+        self.writer.is_between_messages() && self.outflow.unsent_bytes() == 0
     }
 
-    /// Returns the written JSON, which stays on the client's account until it is sent.
-    fn take_piece(&mut self) -> Bytes {
-        self.memory.replace(usize::MAX, 0);
-        self.account.hold_piece(std::mem::take(&mut self.json).into(), self.is_unary, false)
+    /// Returns the next piece of JSON.
+    fn poll_json(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+        let step_end = self.json.len() + STEP_BYTES;
+        while let Some(body) = &mut self.body {
+            let step_bytes = step_end.saturating_sub(self.json.len());
+            let written = self.writer.write(&mut self.json, step_bytes);
+            self.memory.replace(usize::MAX, 0);
+            // The next piece of the reply may have to wait for its turn. No JSON should wait with it.
+            let is_worth_sending = written == Written::Step || self.json.len() >= PIECE_BYTES_MIN;
+            if written == Written::Reply || (is_worth_sending && !self.is_whole) {
+                return Poll::Ready(Some(Ok(std::mem::take(&mut self.json).into())));
+            }
+            if !self.account.has_room(self.json.len()) {
+                self.failure = Some(reply_beyond_budget(std::mem::take(&mut self.json).len()));
+                self.body = None;
+                break;
+            }
+            self.memory.replace(0, self.json.len());
+            if written == Written::Step {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            let frame = ready!(Pin::new(body).poll_frame(cx));
+            self.receive(frame);
+        }
+        Poll::Ready(self.failure.take().map(Err))
     }
 
     fn receive(&mut self, frame: Option<Result<Frame<Bytes>, Status>>) {
@@ -84,27 +111,14 @@ impl Stream for Replies {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        let step_end = this.json.len() + STEP_BYTES;
-        while let Some(body) = &mut this.body {
-            let step_bytes = step_end.saturating_sub(this.json.len());
-            let written = this.writer.write(&mut this.json, step_bytes);
-            if written == Written::Reply || (written == Written::Step && !this.is_whole) {
-                return Poll::Ready(Some(Ok(this.take_piece())));
+        loop {
+            if let Some(slice) = ready!(this.outflow.poll_slice(cx)) {
+                return Poll::Ready(Some(Ok(slice)));
             }
-            this.memory.replace(usize::MAX, 0);
-            if !this.account.has_room(this.json.len()) {
-                this.failure = Some(reply_beyond_budget(std::mem::take(&mut this.json).len()));
-                this.body = None;
-                break;
+            match ready!(this.poll_json(cx)) {
+                Some(Ok(json)) => this.outflow.push(json),
+                end => return Poll::Ready(end),
             }
-            this.memory.replace(0, this.json.len());
-            if written == Written::Step {
-                cx.waker().wake_by_ref();
-                return Poll::Pending;
-            }
-            let frame = ready!(Pin::new(body).poll_frame(cx));
-            this.receive(frame);
         }
-        Poll::Ready(this.failure.take().map(Err))
     }
 }

@@ -141,7 +141,7 @@ async fn serve(api: Arc<Api>, call: Call, connection: Upgraded) {
                     incomplete.replace(usize::MAX, 0);
                     kept_bytes = message.len().max(kept_bytes);
                     kept.replace(usize::MAX, kept_bytes);
-                    let text = account.hold_piece(message.into_data(), false, false);
+                    let text = account.hold_message(message.into_data());
                     // Fails if the method takes no more requests.
                     let _ = requests.send(Ok(text)).await;
                 }

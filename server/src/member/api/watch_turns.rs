@@ -1,0 +1,103 @@
+//! The turns of a watch stream in the budget of the clients.
+//!
+//! Only a pull shows how large the next events are. While the member has enough memory, a stream therefore pulls first, and
+//! takes the turn at once afterwards. While memory is scarce, the pull gets a limit instead:
+//!
+//! ```text
+//! pull, with the limit for small responses     the hub withholds an event of 500 KB, and moves no cursor
+//! wait for a turn of 500 KB
+//! pull, with that limit                        the event; the turn now counts its value once for all streams
+//! ```
+
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use futures_util::future::BoxFuture;
+
+use crate::logic::watch::Responses;
+use crate::member::net::{Account, CallMemory, Turn};
+
+pub(super) struct Turns {
+    memory: CallMemory,
+    account: Account,
+    next: Next,
+    /// Whether the call may have a current turn, which must end with the pieces of the last pull.
+    is_sending: bool,
+}
+
+/// The turn for the next pull.
+#[derive(Default)]
+enum Next {
+    #[default]
+    None,
+    Waiting {
+        bytes: usize,
+        turn: BoxFuture<'static, Turn>,
+    },
+    /// Outlasts a scan, because the hub may have dropped the events from its memory during the wait.
+    Granted {
+        bytes: usize,
+        turn: Turn,
+    },
+}
+
+impl Turns {
+    /// Returns the turns of the current call, which runs `renew_pin` while it waits.
+    pub(super) fn new(renew_pin: impl Fn() + Send + Sync + 'static) -> Self {
+        let memory = CallMemory::current();
+        memory.renew_while_waiting(renew_pin);
+        Self { account: memory.account(), memory, next: Next::None, is_sending: false }
+    }
+
+    /// Returns the limit for the next pull, if it has one.
+    pub(super) fn pull_bytes_max(&self) -> Option<usize> {
+        let granted_bytes = if let Next::Granted { bytes, .. } = self.next { bytes } else { 0 };
+        let limit = || granted_bytes.saturating_add(self.account.small_bytes());
+        self.account.must_ask_before_encoding().then(limit)
+    }
+
+    /// Begins to wait for a turn for the events that a pull has withheld.
+    pub(super) fn ask(&mut self, bytes: usize) {
+        self.next =
+            Next::Waiting { bytes, turn: Box::pin(Turn::to_read(self.memory.clone(), bytes)) };
+    }
+
+    /// Returns once the stream may pull.
+    pub(super) fn poll_wait(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Next::Waiting { bytes, turn } = &mut self.next {
+            self.next = Next::Granted { bytes: *bytes, turn: ready!(turn.as_mut().poll(cx)) };
+        }
+        Poll::Ready(())
+    }
+
+    /// Returns a turn whose events are gone, because their watcher was cancelled.
+    pub(super) fn give_up(&mut self) {
+        self.next = Next::None;
+    }
+
+    /// Puts the responses of a pull into a turn, unless they are small. A large revision that follows takes its own turns.
+    ///
+    /// A pull that has withheld events is a part of a backlog, and so of a large response, however small each event is.
+    pub(super) fn begin_sending(&mut self, responses: &Responses, has_large_revision: bool) {
+        let is_small =
+            responses.len() <= self.account.small_bytes() && responses.withheld_bytes.is_none();
+        self.is_sending = has_large_revision || !is_small;
+        let mut turn = match std::mem::take(&mut self.next) {
+            _ if is_small => return,
+            Next::Granted { turn, .. } => turn,
+            Next::None | Next::Waiting { .. } => Turn::for_encoded(&self.account),
+        };
+        match self.memory.is_translated() {
+            true => turn.fit(responses.len(), Vec::new()),
+            false => turn.fit(responses.copied_len(), responses.shared_values()),
+        }
+        self.memory.set_turn(Some(Arc::new(turn)));
+    }
+
+    /// Notes that all pieces of the last pull have left the stream. They keep their turn until they are sent.
+    pub(super) fn end_sending(&mut self) {
+        if std::mem::take(&mut self.is_sending) {
+            self.memory.set_turn(None);
+        }
+    }
+}

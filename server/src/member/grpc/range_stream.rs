@@ -1,0 +1,64 @@
+//! The body of a `RangeStream`, with a buffer of its own for each message.
+//!
+//! tonic would keep the buffer of the last message until it encodes the next one. No account counts that buffer, so a
+//! thousand streams that wait for their turn would hold half a gigabyte.
+
+use std::convert::Infallible;
+
+use bytes::{BufMut as _, Bytes};
+use futures_util::{StreamExt as _, stream};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use parking_lot::Mutex;
+use prost::Message as _;
+use quorate_proto::Codec;
+use quorate_proto::etcdserverpb::RangeStreamResponse;
+use quorate_proto::etcdserverpb::kv_server::Kv;
+use tonic::Status;
+use tonic::server::Grpc;
+
+use super::body::trailers;
+use super::request_body::RequestBody;
+use crate::logic::watch::PREFIX_LEN;
+use crate::member::api::kv::KvService;
+
+pub(super) async fn answer(
+    kv: &KvService,
+    request: http::Request<RequestBody>,
+) -> http::Response<tonic::body::Body> {
+    let started = Mutex::new(None);
+    let service = tower::service_fn(|request| {
+        let reply = Kv::range_stream(kv, request);
+        async {
+            let take = |messages| {
+                *started.lock() = Some(messages);
+                stream::empty::<Result<RangeStreamResponse, Status>>()
+            };
+            Ok::<_, Status>(reply.await?.map(take))
+        }
+    });
+    // `RequestBody` limits the length of the request.
+    let mut grpc = Grpc::new(Codec::default()).max_decoding_message_size(usize::MAX);
+    let reply = grpc.server_streaming(service, request).await;
+    let Some(messages) = started.into_inner() else { return reply };
+
+    let frames = stream::unfold(Some(Box::pin(messages)), async |messages| {
+        let mut messages = messages?;
+        let (frame, rest) = match messages.next().await {
+            Some(Ok(message)) => (Frame::data(encode(&message)), Some(messages)),
+            Some(Err(status)) => (trailers(&status), None),
+            None => (trailers(&Status::ok("")), None),
+        };
+        Some((Ok::<_, Infallible>(frame), rest))
+    });
+    reply.map(|_| tonic::body::Body::new(StreamBody::new(frames)))
+}
+
+fn encode(message: &RangeStreamResponse) -> Bytes {
+    let len = message.encoded_len();
+    let mut encoded = Vec::with_capacity(PREFIX_LEN + len);
+    encoded.put_u8(0);
+    encoded.put_u32(u32::try_from(len).expect("a message has at most one large row"));
+    message.encode(&mut encoded).expect("a vector grows");
+    encoded.into()
+}

@@ -1,0 +1,134 @@
+//! The memory of one call: its request, the rows of its reply, and the turn in which it reads them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::client_memory::{Account, CALL_BYTES, Held};
+use super::turn::{RENEWAL_INTERVAL, Turn};
+
+tokio::task_local! {
+    /// The call that the task answers.
+    static CALL: CallMemory;
+}
+
+/// The memory of one call, which counts until the last clone is dropped.
+#[derive(Clone, Default)]
+pub(crate) struct CallMemory(Arc<Mutex<Call>>);
+
+#[derive(Default)]
+struct Call {
+    held: Held,
+    /// The bytes of [`CallMemory::keep`].
+    kept_bytes: usize,
+    /// The bytes of [`CallMemory::replace`].
+    passing_bytes: usize,
+    /// Covers the pieces that the call produces now.
+    turn: Option<Arc<Turn>>,
+    is_translated: bool,
+    renewals: Vec<Arc<dyn Fn() + Send + Sync>>,
+    renewed_at: Option<Instant>,
+}
+
+impl CallMemory {
+    pub(super) fn new(held: Held) -> Self {
+        let call = Call {
+            held,
+            kept_bytes: 0,
+            passing_bytes: 0,
+            turn: None,
+            is_translated: false,
+            renewals: Vec::new(),
+            renewed_at: None,
+        };
+        Self(Arc::new(Mutex::new(call)))
+    }
+
+    /// Returns the memory of the call that this task answers.
+    pub(crate) fn current() -> Self {
+        CALL.try_with(Self::clone).unwrap_or_default()
+    }
+
+    pub(crate) fn account(&self) -> Account {
+        self.0.lock().held.account().clone()
+    }
+
+    /// Runs `answer` as a part of this call.
+    pub(crate) async fn scope<T>(&self, answer: impl Future<Output = T>) -> T {
+        CALL.scope(self.clone(), answer).await
+    }
+
+    /// Polls the body of the reply as a part of this call.
+    pub(crate) fn sync_scope<T>(&self, poll: impl FnOnce() -> T) -> T {
+        CALL.sync_scope(self.clone(), poll)
+    }
+
+    /// Counts the call among the [`Account::calls`].
+    pub(crate) fn mark_unary(&self) {
+        self.0.lock().held.mark_unary();
+    }
+
+    /// Marks a call of the JSON gateway, which copies each piece of the reply and sends the copy itself.
+    pub(crate) fn translated(self) -> Self {
+        self.0.lock().is_translated = true;
+        self
+    }
+
+    pub(crate) fn is_translated(&self) -> bool {
+        self.0.lock().is_translated
+    }
+
+    pub(crate) fn add_rows(&self, rows: &[Bytes]) {
+        self.replace(0, rows.iter().map(|row| size_of::<Bytes>() + row.len()).sum());
+    }
+
+    /// Counts `new` bytes instead of at most `old` ones.
+    pub(crate) fn replace(&self, old: usize, new: usize) {
+        let mut call = self.0.lock();
+        call.passing_bytes = call.passing_bytes.saturating_sub(old) + new;
+        call.update();
+    }
+
+    /// Counts `new` bytes instead of `old` ones, which an earlier call has added. [`CallMemory::replace`] leaves them.
+    pub(crate) fn keep(&self, old: usize, new: usize) {
+        let mut call = self.0.lock();
+        call.kept_bytes = call.kept_bytes - old + new;
+        call.update();
+    }
+
+    pub(crate) fn turn(&self) -> Option<Arc<Turn>> {
+        self.0.lock().turn.clone()
+    }
+
+    /// Sets the turn of the next pieces. The turn before it ends once its own pieces are sent.
+    pub(crate) fn set_turn(&self, turn: Option<Arc<Turn>>) {
+        self.0.lock().turn = turn;
+    }
+
+    /// Adds a function that renews a pin of the reply. It runs while the reply waits for a turn, so that a compaction does
+    /// not take the client for one that has stopped reading.
+    pub(crate) fn renew_while_waiting(&self, renew: impl Fn() + Send + Sync + 'static) {
+        self.0.lock().renewals.push(Arc::new(renew));
+    }
+
+    /// Runs those functions, unless they have just run, or the client is not reading what it has got.
+    pub(super) fn renew_pins(&self) {
+        let mut call = self.0.lock();
+        let is_due = call.renewed_at.is_none_or(|at| at.elapsed() >= RENEWAL_INTERVAL);
+        if !is_due || call.held.account().is_stuck() {
+            return;
+        }
+        call.renewed_at = Some(Instant::now());
+        let renewals = call.renewals.clone();
+        drop(call);
+        renewals.iter().for_each(|renew| renew());
+    }
+}
+
+impl Call {
+    fn update(&mut self) {
+        self.held.set_bytes(CALL_BYTES + self.kept_bytes + self.passing_bytes);
+    }
+}

@@ -1,0 +1,157 @@
+//! Passes the pieces of one response to hyper, no faster than the budget has room for them in the socket.
+//!
+//! ```text
+//! piece --+-- small ---------------------------------------------------------------+--> hyper --> socket
+//!         `-- large --> wait for the own socket --> turn to send --> one slice ----'
+//! ```
+//!
+//! While the send pool is not tight, nothing waits here. Otherwise hyper and the kernel would buffer about 450 KiB for each slow
+//! client. So a stream then produces its next piece only once its socket has sent the earlier ones.
+//!
+//! The wait is here and not at the socket, because a connection whose writes block is not read either, and would miss
+//! the renewals of its leases.
+
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+
+use super::budget::{BACKLOG_BYTES, Pool};
+use super::client_memory::keep_with;
+use super::turn::Turn;
+use super::{Account, CallMemory};
+
+/// The way in which a response produces its pieces.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Flow {
+    /// One message, which the client has asked for.
+    Unary,
+    /// A tiny message for each request, as for the renewals of leases. These never wait.
+    Replies,
+    /// Any number of messages.
+    Stream,
+}
+
+pub(crate) struct Outflow {
+    memory: CallMemory,
+    account: Account,
+    flow: Flow,
+    /// False if the client needs each piece in one HTTP chunk or WebSocket message.
+    may_split: bool,
+    /// The part of the current piece that hyper has not got.
+    rest: Bytes,
+    is_large: bool,
+    /// The next piece must wait for the socket, if the send pool is tight.
+    has_sent: bool,
+    /// A wait for the socket, and then for the turn of the next slice, if there is one.
+    wait: Option<BoxFuture<'static, Option<Turn>>>,
+}
+
+impl Outflow {
+    /// Returns the outflow of the call that has this `memory`.
+    pub(crate) fn new(memory: CallMemory, flow: Flow, may_split: bool) -> Self {
+        let account = memory.account();
+        let rest = Bytes::new();
+        Self {
+            memory,
+            account,
+            flow,
+            may_split,
+            rest,
+            is_large: false,
+            has_sent: false,
+            wait: None,
+        }
+    }
+
+    /// Returns the bytes of the current piece that [`Outflow::poll_slice`] has not returned.
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        self.rest.len()
+    }
+
+    /// Takes the next piece. Call this only after [`Outflow::poll_slice`] has returned `None`.
+    pub(crate) fn push(&mut self, mut piece: Bytes) {
+        assert!(self.rest.is_empty(), "a piece follows the last slice of the one before");
+        let turn = self.memory.turn();
+        let is_oversized = self.flow != Flow::Replies && piece.len() > self.account.small_bytes();
+        self.is_large = turn.is_some() || is_oversized;
+        // A piece that must not be split may have been collected in many turns, so its last turn does not cover it.
+        let is_covered = turn.is_some() && self.may_split;
+        if self.is_large && !is_covered {
+            let held = self.account.hold_bytes(piece.len());
+            piece = keep_with(piece, held);
+        }
+        self.rest = match turn {
+            Some(turn) => keep_with(piece, turn),
+            None => piece,
+        };
+    }
+
+    /// Returns the next bytes for hyper, or `None` once the response may produce its next piece.
+    pub(crate) fn poll_slice(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        loop {
+            if let Some(wait) = &mut self.wait {
+                let turn = ready!(wait.as_mut().poll(cx));
+                self.wait = None;
+                return Poll::Ready(turn.map(|turn| self.slice(BACKLOG_BYTES, turn)));
+            }
+            let is_tight = self.account.pressure().is_tight(Pool::Send);
+            if self.rest.is_empty() {
+                if !(std::mem::take(&mut self.has_sent) && is_tight) {
+                    return Poll::Ready(None);
+                }
+                self.wait = Some(wait_for_socket(self.account.clone()).map(|()| None).boxed());
+            } else if !self.is_large {
+                self.has_sent = self.flow == Flow::Stream;
+                let piece = std::mem::take(&mut self.rest);
+                return Poll::Ready(Some(self.account.hold_piece(piece, self.is_unary())));
+            } else if let Some(slice) = self.try_slice(is_tight) {
+                return Poll::Ready(Some(slice));
+            } else {
+                self.wait = Some(self.wait_for_slice());
+            }
+        }
+    }
+
+    fn is_unary(&self) -> bool {
+        self.flow == Flow::Unary
+    }
+
+    fn try_slice(&mut self, is_tight: bool) -> Option<Bytes> {
+        if is_tight {
+            return None;
+        }
+        let bytes = self.rest.len().min(self.account.pressure().slice_bytes());
+        let turn = Turn::try_take(&self.account, Pool::Send, bytes)?;
+        Some(self.slice(bytes, turn))
+    }
+
+    fn wait_for_slice(&self) -> BoxFuture<'static, Option<Turn>> {
+        /// The most that the socket and the write buffers take of one piece.
+        const BUFFERED_BYTES_MAX: usize = 512 << 10;
+        let bytes_max = if self.may_split { BACKLOG_BYTES } else { BUFFERED_BYTES_MAX };
+        let bytes = self.rest.len().min(bytes_max);
+        let memory = self.memory.clone();
+        Box::pin(async move {
+            wait_for_socket(memory.account()).await;
+            Some(Turn::wait(&memory, Pool::Send, bytes).await)
+        })
+    }
+
+    fn slice(&mut self, bytes_max: usize, turn: Turn) -> Bytes {
+        let slice = match self.may_split && self.rest.len() > bytes_max {
+            true => self.rest.split_to(bytes_max),
+            false => std::mem::take(&mut self.rest),
+        };
+        self.has_sent = true;
+        self.account.hold_slice(slice, self.is_unary(), turn)
+    }
+}
+
+/// Waits until the socket has sent nearly all that it has got.
+async fn wait_for_socket(account: Account) {
+    // The task of the connection first has to write the last slice, and to measure the socket.
+    tokio::task::yield_now().await;
+    account.socket_drained().await;
+}
