@@ -19,6 +19,7 @@ pub mod load;
 pub mod login;
 /// Server processes.
 pub mod process;
+pub mod raw;
 /// Data and interfaces of released versions.
 pub mod release;
 /// The command-line clients.

@@ -10,16 +10,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use prost::Message;
 use quorate_harness::blocking::Client;
 use quorate_harness::load::{Session, WatchStream, connect_once};
+use quorate_harness::login::Login;
 use quorate_harness::process::limits::MemoryLimit;
 use quorate_harness::process::shape::Shape;
 use quorate_harness::process::{Program, Server};
+use quorate_harness::raw::{self, RawClient};
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
-use quorate_proto::etcdserverpb::watch_request::RequestUnion;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::task::JoinSet;
 
@@ -32,16 +31,7 @@ const RESPONSE_BYTES: usize = 240_000;
 const CLIENT_BUFFER_BYTES: usize = 8 << 10;
 /// Long enough for an emulated machine.
 const DEADLINE: Duration = Duration::from_secs(300);
-const LIST_DEADLINE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
-
-// The frame types and flags of HTTP/2.
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
-const SETTINGS: u8 = 4;
-const WINDOW_UPDATE: u8 = 8;
-const ACK: u8 = 1;
-const END_HEADERS: u8 = 4;
 
 /// Parallel floods would reach the kernel's limit for all sockets on a small machine.
 static ONE_FLOOD: Mutex<()> = Mutex::new(());
@@ -50,6 +40,7 @@ static ONE_FLOOD: Mutex<()> = Mutex::new(());
 struct Member {
     server: Server,
     limit: MemoryLimit,
+    limit_bytes: u64,
     /// The most memory that [`Member::check`] has seen.
     peak_bytes: u64,
     _turn: MutexGuard<'static, ()>,
@@ -69,13 +60,18 @@ impl Queues {
 
 impl Member {
     fn start() -> Result<Member> {
+        Self::start_with(LIMIT_BYTES, &[])
+    }
+
+    fn start_with(limit_bytes: u64, flags: &[&str]) -> Result<Member> {
         let turn = ONE_FLOOD.lock().unwrap_or_else(PoisonError::into_inner);
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
-        let limit = MemoryLimit::new(LIMIT_BYTES)?;
-        let program = Program::quorate(env!("CARGO_BIN_EXE_tested-quorate").into());
+        raw::allow_many_connections()?;
+        let limit = MemoryLimit::new(limit_bytes)?;
+        let binary = std::env::var_os("QUORATE_BINARY").filter(|path| !path.is_empty());
+        let binary = binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_tested-quorate").into());
+        let program = Program::quorate(binary.into()).with(flags);
         let server = Server::start(&program.patient().wrapped(limit.wrapper()))?;
-        Ok(Member { server, limit, peak_bytes: 0, _turn: turn })
+        Ok(Member { server, limit, limit_bytes, peak_bytes: 0, _turn: turn })
     }
 
     /// Returns the queues by the client's port. Includes the sockets that the member has closed, but the kernel still keeps.
@@ -109,7 +105,7 @@ impl Member {
         let socket_bytes: u64 = queues.values().map(Queues::bytes).sum();
         self.peak_bytes = self.peak_bytes.max(own_bytes + socket_bytes);
         ensure!(
-            self.peak_bytes <= LIMIT_BYTES,
+            self.peak_bytes <= self.limit_bytes,
             "the member holds {} MiB, and its sockets {} MiB",
             own_bytes >> 20,
             socket_bytes >> 20
@@ -157,44 +153,32 @@ impl Member {
         Ok(socket.into())
     }
 
-    /// Opens an HTTP/2 connection whose flow control never holds the member back.
-    fn connect_http2(&self) -> Result<TcpStream> {
-        const WINDOW: [u8; 4] = (1_u32 << 30).to_be_bytes();
-        const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
-        let mut client = self.connect()?;
-        let settings = frame(SETTINGS, 0, 0, &[&INITIAL_WINDOW_SIZE[..], &WINDOW].concat());
-        let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-        client.write_all(&[preface, settings, frame(WINDOW_UPDATE, 0, 0, &WINDOW)].concat())?;
-        read_until(&mut client, SETTINGS)?;
-        client.write_all(&frame(SETTINGS, ACK, 0, &[]))?;
-        Ok(client)
+    fn watchers(&self, count: usize, start_revision: i64) -> Result<Vec<RawClient>> {
+        let create =
+            pb::WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() };
+        let open = |_| {
+            let mut client = RawClient::connect(&self.server.address().into())?;
+            client.watch(create.clone())?;
+            Ok(client)
+        };
+        (0..count).map(open).collect()
     }
-}
 
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let [_, len @ ..] = (payload.len() as u32).to_be_bytes();
-    [&len[..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
-}
-
-/// Returns the frames of an RPC with one short message, and leaves its stream open.
-fn rpc(stream: u32, path: &str, request: &impl Message) -> Vec<u8> {
-    // POST, http, the path, an authority and the content type, in HPACK.
-    let others = b"\x01\x01x\x0f\x10\x10application/grpc";
-    let fields = [&[0x83, 0x86, 0x04, path.len() as u8], path.as_bytes(), others].concat();
-    let len = (request.encoded_len() as u32).to_be_bytes();
-    let message = [&[0][..], &len, &request.encode_to_vec()].concat();
-    [frame(HEADERS, END_HEADERS, stream, &fields), frame(DATA, 0, stream, &message)].concat()
-}
-
-fn read_until(client: &mut TcpStream, wanted_kind: u8) -> Result<()> {
-    loop {
-        let mut head = [0; 9];
-        client.read_exact(&mut head)?;
-        let [a, b, c, kind, ..] = head;
-        client.read_exact(&mut vec![0; u32::from_be_bytes([0, a, b, c]) as usize])?;
-        if kind == wanted_kind {
-            return Ok(());
-        }
+    /// Checks the memory until each client has read `bytes`, and checks that none was closed.
+    fn check_while_reading(
+        &mut self,
+        clients: &mut [RawClient],
+        bytes_per_second: usize,
+        bytes: usize,
+    ) -> Result<()> {
+        let started = Instant::now();
+        raw::read_until(clients, bytes_per_second, |clients| {
+            self.check()?;
+            Ok(raw::have_all(clients, bytes))
+        })?;
+        println!("at most {} MiB, for {:.1?}", self.peak_bytes >> 20, started.elapsed());
+        ensure!(!self.server.log().contains("closed a connection"), "{}", self.server.log());
+        Ok(())
     }
 }
 
@@ -203,49 +187,89 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 }
 
 #[test]
-fn stopped_watchers_stay_within_the_limit() -> Result<()> {
-    const EVENTS: usize = 4;
+fn slow_watchers_all_get_a_large_event() -> Result<()> {
+    let mut member = Member::start_with(256 << 20, &[])?;
+    let mut clients = member.watchers(700, 0)?;
+    Client::open(&member.server.url())?.put("k", vec![7; 500_000])?;
+    member.check_while_reading(&mut clients, 320_000, 500_000)
+}
+
+/// At first the watchers share the value. After the restart, each one reads its own copy from the disk.
+#[test]
+fn watchers_all_get_an_event_of_6_mb() -> Result<()> {
+    const EVENT_BYTES: usize = 6_000_000;
+    let mut member = Member::start_with(256 << 20, &["--max-request-bytes=8388608"])?;
+    let mut clients = member.watchers(60, 0)?;
+    let revision = Client::open(&member.server.url())?.put("k", vec![7; EVENT_BYTES])?;
+    member.check_while_reading(&mut clients, EVENT_BYTES, EVENT_BYTES)?;
+    drop(clients);
+
+    member.server.terminate()?;
+    member.server.restart()?;
+    let mut clients = member.watchers(60, revision)?;
+    member.check_while_reading(&mut clients, EVENT_BYTES, EVENT_BYTES)
+}
+
+#[test]
+fn thousand_slow_listers_all_finish() -> Result<()> {
+    let mut member = Member::start()?;
+    let writer = Client::open(&member.server.url())?;
+    (0..10).try_for_each(|key| writer.put(&format!("l{key}"), vec![7; 60_000]).map(drop))?;
+    let list = pb::RangeRequest { key: "l".into(), range_end: "m".into(), ..Default::default() };
+    for path in ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStream"] {
+        let mut clients = Vec::new();
+        for _ in 0..CROWD {
+            let mut client = RawClient::connect(&member.server.address().into())?;
+            client.call(path, &list)?;
+            clients.push(client);
+        }
+        member.check_while_reading(&mut clients, 1_000_000, 600_000)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn stopped_watchers_displace_no_other_client() -> Result<()> {
     const LISTED_KEYS: usize = 10;
     let mut member = Member::start()?;
+    let url = member.server.url();
+    let writer = Client::open(&url)?;
     for key in 0..LISTED_KEYS {
-        Client::open(&member.server.url())?.put(&format!("l{key}"), vec![7; 500_000])?;
+        writer.put(&format!("l{key}"), vec![7; 500_000])?;
     }
-    let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
-    let request = RequestUnion::CreateRequest(create.clone());
-    let watch =
-        rpc(1, "/etcdserverpb.Watch/Watch", &pb::WatchRequest { request_union: Some(request) });
-    let mut stopped = Vec::new();
-    for _ in 0..CROWD {
-        let mut watcher = member.connect_http2()?;
-        watcher.write_all(&watch)?;
-        read_until(&mut watcher, DATA)?;
-        stopped.push(watcher);
-    }
-    let runtime = runtime()?;
-    let channel = runtime.block_on(connect_once(&member.server.url()))?;
-    let mut reading = runtime.block_on(WatchStream::open_with(channel, &create, 1))?;
+    let mut stopped = member.watchers(CROWD, 0)?;
 
-    let writer = Client::open(&member.server.url())?;
-    for _ in 0..EVENTS {
-        let put = writer.put("k", vec![7; RESPONSE_BYTES / EVENTS]);
-        let event = put.and_then(|_| runtime.block_on(reading.take(1)));
-        member.check()?;
-        event.context("the flood has displaced an ordinary client")?;
-    }
-    member.check_until_sent(&stopped)?;
-    member.check_flood()?;
-
-    // A client that lists is larger than any stopped watcher. It may be closed only until the member has seen those stall.
-    let list = pb::RangeRequest { key: "l".into(), range_end: "m".into(), ..Default::default() };
-    let deadline = Instant::now() + LIST_DEADLINE;
-    let mut lists_in_a_row = 0;
-    while lists_in_a_row < 3 {
-        ensure!(Instant::now() < deadline, "the stopped watchers displace a client that lists");
-        let listed = Session::open(&member.server.url()).and_then(|mut it| it.range(list.clone()));
-        let is_whole = listed.is_ok_and(|(reply, _)| reply.kvs.len() == LISTED_KEYS);
-        lists_in_a_row = if is_whole { lists_in_a_row + 1 } else { 0 };
-    }
-    member.check().map(drop)
+    // Each of these requests must succeed at its first attempt.
+    let working = std::thread::spawn(move || {
+        let runtime = runtime()?;
+        let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+        let channel = runtime.block_on(connect_once(&url))?;
+        let mut reading = runtime.block_on(WatchStream::open_with(channel, &create, 1))?;
+        let list =
+            pb::RangeRequest { key: "l".into(), range_end: "m".into(), ..Default::default() };
+        let backups = Login::anonymous(&url)?;
+        let mut slowest = Duration::ZERO;
+        for value_bytes in [60_000, 1000, 60_000, 1_000_000, 60_000, 1_000_000] {
+            let started = Instant::now();
+            writer.put("k", vec![7; value_bytes]).context("put")?;
+            runtime.block_on(reading.take(1)).context("watch")?;
+            let (listed, _) = Session::open(&url)?.range(list.clone()).context("list")?;
+            ensure!(listed.kvs.len() == LISTED_KEYS);
+            let mut backup = backups
+                .open::<pb::SnapshotResponse>("Maintenance/Snapshot", pb::SnapshotRequest {})?;
+            while backups.next(&mut backup).context("backup")?.remaining_bytes > 0 {}
+            slowest = slowest.max(started.elapsed());
+        }
+        Ok(slowest)
+    });
+    raw::read_until(&mut [], 0, |_| member.check().map(|_| working.is_finished()))?;
+    let slowest = working.join().expect("the client does not panic")?;
+    let closed = raw::count_closed(&mut stopped);
+    println!(
+        "at most {} MiB; {closed} closed; slowest round {slowest:.1?}",
+        member.peak_bytes >> 20
+    );
+    Ok(())
 }
 
 /// The member has finished with each of these connections, but the kernel still holds the response.

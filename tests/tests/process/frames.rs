@@ -224,7 +224,6 @@ fn flood_of_lists_waits_and_is_served() -> Outcome {
 fn unread_replies_take_little_memory() -> Outcome {
     const CONNECTIONS: u32 = 20;
     const CALLS: u32 = 80;
-    const FITTING_MAX: usize = 4;
     /// A type of frame that HTTP/2 does not define.
     const IGNORED: u8 = 0xf0;
     const PEAK_KIB_MAX: u64 = 350 << 10;
@@ -255,9 +254,9 @@ fn unread_replies_take_little_memory() -> Outcome {
             // Later watchers begin while the first fill the cache of history, and so read smaller batches.
             session.revision()?;
         }
-        // The connections want many times the limit, and only a few fit.
+        // The connections want many times the limit, so they wait for each other until the member closes some.
         let deadline = Instant::now() + 4 * DEADLINE;
-        while connections.len() > FITTING_MAX {
+        while connections.len() == CONNECTIONS as usize {
             ensure!(Instant::now() < deadline, "{path}: {} stay open", connections.len());
             connections.retain_mut(|connection| connection.send(IGNORED, 0, 0, &[]).is_ok());
             std::thread::sleep(POLL);

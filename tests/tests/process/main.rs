@@ -55,6 +55,7 @@ mod reverted;
 mod runbooks;
 mod saves;
 mod services;
+mod slow_clients;
 mod slow_disk;
 mod snapshots;
 mod start_and_stop;

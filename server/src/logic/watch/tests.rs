@@ -41,6 +41,8 @@ struct Change {
 struct Client {
     stream: StreamId,
     wake_flag: Arc<Flag>,
+    /// The turn that the stream has got for withheld events.
+    granted_bytes: usize,
     scan: Option<Scan>,
     /// A revision that is being sent, with its bytes so far.
     large: Option<(Box<LargeRevision>, Vec<u8>)>,
@@ -87,6 +89,8 @@ struct WatchTest {
     clients: Vec<Client>,
     /// The events that were sent as large revisions.
     large_events: u64,
+    /// The limit of a pull without a turn, if memory is scarce.
+    small_bytes: Option<usize>,
 }
 
 #[derive(Clone, Debug)]
@@ -147,6 +151,7 @@ impl WatchTest {
             new_rows: None,
             clients: Vec::new(),
             large_events: 0,
+            small_bytes: None,
         }
     }
 
@@ -219,6 +224,7 @@ impl WatchTest {
         self.clients.push(Client {
             stream,
             wake_flag: Arc::new(Flag(AtomicBool::new(true))),
+            granted_bytes: 0,
             scan: None,
             large: None,
             canceling: BTreeMap::new(),
@@ -356,7 +362,13 @@ impl WatchTest {
         }
         let waker = Waker::from(client.wake_flag.clone());
         let mut responses = Responses::new(HEAD);
+        responses.bytes_max = self.small_bytes.map(|bytes| bytes + client.granted_bytes);
         let pulled = self.hub.pull(client.stream, &mut responses, &waker);
+        if !responses.is_empty() {
+            client.granted_bytes = 0;
+        } else if let Some(bytes) = responses.withheld_bytes {
+            client.granted_bytes = bytes;
+        }
         match pulled {
             Pulled::Idle => {}
             Pulled::More => client.wake_flag.0.store(true, Ordering::Relaxed),
@@ -550,8 +562,9 @@ proptest! {
     fn watchers_get_each_event_once_and_in_order(
         steps in prop::collection::vec(step(), 1..120),
         first in prop_oneof![Just(Step::Open), Just(Step::OpenForLarge)],
+        small_bytes in prop::option::of(1..200usize),
     ) {
-        let mut test = WatchTest::new();
+        let mut test = WatchTest { small_bytes, ..WatchTest::new() };
         test.step(first);
         for step in steps {
             test.step(step);
