@@ -89,7 +89,7 @@ class QuotaScenarios:
 
     def quotas(self):
         """Quotas work with TLS and users, with any prefix, and after a late CRD. Members of release 0.2 stay as they are."""
-        has_releases = self.image_0_2 and self.image_0_3 and self.image_0_4 and self.image_0_5 and self.last_image
+        has_releases = self.image_0_2 and all(self.images_after_0_2)
         with contextlib.ExitStack() as undo:
             if has_releases:
                 with tempfile.TemporaryDirectory() as folder:
@@ -152,7 +152,7 @@ class QuotaScenarios:
         refused("set spec.image.tag to 0.3", quorate, "console", OLD, "--no-open")
 
         # Members skip no minor version.
-        for image in (self.image_0_3, self.image_0_4, self.image_0_5, self.last_image, self.image):
+        for image in (*self.images_after_0_2, self.image):
             roll(OLD, {"image": image_spec(image)})
             reports("old", "AllMembers", members="1/1")
             refused(EXCEEDED, put, f"{OLD}-0", "shop/a")

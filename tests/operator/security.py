@@ -419,7 +419,7 @@ class SecurityScenarios:
 
     def release_0_2(self):
         """The same works from release 0.2, one minor version at a time."""
-        between = [self.image_0_3, self.image_0_4, self.image_0_5, self.last_image]
+        between = self.images_after_0_2
         self.upgrade_and_go_back("7b5244c", [*between, self.image, *reversed(between), self.image_0_2])
 
     def upgrade_and_go_back(self, commit, images):

@@ -4,8 +4,8 @@
 usage: tests/operator/suite.py --context NAME --image REPOSITORY:TAG [--short] [--at-once N] [--lab PATH] [--s3 URL]
                                [--old-image REPOSITORY:0.1.0] [--image-0-2 REPOSITORY:0.2.0]
                                [--image-0-3 REPOSITORY:0.3.0] [--image-0-4 REPOSITORY:0.4.0]
-                               [--image-0-5 REPOSITORY:0.5.0] [--last-image REPOSITORY:TAG]
-                               [--set VALUE] [SCENARIO ...]
+                               [--image-0-5 REPOSITORY:0.5.0] [--image-0-6 REPOSITORY:0.6.0]
+                               [--last-image REPOSITORY:TAG] [--set VALUE] [SCENARIO ...]
 
 Use a disposable Kubernetes cluster. The suite changes more than its namespace quorate-tests:
 
@@ -37,6 +37,7 @@ the example `load` of the operator's crate. Its tag should start with a version.
 --image-0-3  has the binaries of release 939d1c2, for the scenarios `release_0_2` and `quotas`
 --image-0-4  has the binaries of release 2bfc105, for the same scenarios
 --image-0-5  has the binaries of release 624bad3, for the same scenarios
+--image-0-6  has the binaries of release 8f59405, for the same scenarios
 --last-image  has the binaries of the last release, for the scenarios `last_release`, `last_operator`,
               `release_0_2` and `quotas`
 --set      passes a value to the operator's chart, like `crds.install=false` where the definitions exist
@@ -92,6 +93,11 @@ from takeover import TakeoverScenarios  # noqa: E402
 from total_loss import TotalLossScenarios  # noqa: E402
 
 
+def images_after_0_2(args):
+    """Returns the image of each release after 0.2, oldest first. An image that the options do not name is `None`."""
+    return [args.image_0_3, args.image_0_4, args.image_0_5, args.image_0_6, args.last_image]
+
+
 class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
     EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
@@ -102,9 +108,7 @@ class Suite(
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
         self.old_image, self.last_image = args.old_image, args.last_image
         self.image_0_2 = args.image_0_2
-        self.image_0_3 = args.image_0_3
-        self.image_0_4 = args.image_0_4
-        self.image_0_5 = args.image_0_5
+        self.images_after_0_2 = images_after_0_2(args)
 
     # --- Helpers ---------------------------------------------------------------------------------------------------
 
@@ -810,6 +814,7 @@ def main():
     args.add_argument("--image-0-3")
     args.add_argument("--image-0-4")
     args.add_argument("--image-0-5")
+    args.add_argument("--image-0-6")
     args.add_argument("--last-image")
     args.add_argument("--set", action="append", default=[], dest="values")
     args.add_argument("scenarios", nargs="*", choices=[*SCENARIOS, []])
@@ -830,9 +835,8 @@ def main():
     if "released" in chosen and not (args.old_image and args.image_0_2):
         print("left out, because it needs --old-image and --image-0-2: released")
         chosen = [name for name in chosen if name != "released"]
-    images_since_0_2 = [args.image_0_2, args.image_0_3, args.image_0_4, args.image_0_5, args.last_image]
-    if "release_0_2" in chosen and not all(images_since_0_2):
-        print("left out, because it needs --image-0-2 to --image-0-5, and --last-image: release_0_2")
+    if "release_0_2" in chosen and not (args.image_0_2 and all(images_after_0_2(args))):
+        print("left out, because it needs --image-0-2 to --image-0-6, and --last-image: release_0_2")
         chosen = [name for name in chosen if name != "release_0_2"]
     for needy in ("last_release", "last_operator"):
         if needy in chosen and not args.last_image:

@@ -1,15 +1,15 @@
-//! Runs this version together with the binary of the last release, and with those of releases 0.1 to 0.5.
+//! Runs this version together with the binary of the last release, and with those of releases 0.1 to 0.6.
 //!
 //! ```sh
 //! export QUORATE_RELEASED=$(tests/releases/build)
 //! export QUORATE_RELEASED_0_1=$(tests/releases/build 164a0e3) QUORATE_RELEASED_0_2=$(tests/releases/build 7b5244c)
 //! export QUORATE_RELEASED_0_3=$(tests/releases/build 939d1c2) QUORATE_RELEASED_0_4=$(tests/releases/build 2bfc105)
-//! export QUORATE_RELEASED_0_5=$(tests/releases/build 624bad3)
+//! export QUORATE_RELEASED_0_5=$(tests/releases/build 624bad3) QUORATE_RELEASED_0_6=$(tests/releases/build 8f59405)
 //! cargo test --workspace --test upgrade
 //! ```
 //!
 //! A test that needs an older release has a version like `_0_4` in its name, so that `.ci/run` can leave it to `.ci/full`.
-//! That script also repeats the other tests with each of 0.2 to 0.5 as the last release.
+//! That script also repeats the other tests with each of 0.2 to 0.6 as the last release.
 
 #[path = "upgrade/archive.rs"]
 mod archive;
@@ -75,6 +75,10 @@ fn release_0_4() -> anyhow::Result<PathBuf> {
 /// Release 0.5 has no increments of index files.
 fn release_0_5() -> anyhow::Result<PathBuf> {
     binary_in("QUORATE_RELEASED_0_5", "tests/releases/build 624bad3")
+}
+
+fn release_0_6() -> anyhow::Result<PathBuf> {
+    binary_in("QUORATE_RELEASED_0_6", "tests/releases/build 8f59405")
 }
 
 /// Restarts a member with another binary.
@@ -346,7 +350,8 @@ fn upgraded_data_opens_back_to_0_1() -> Outcome {
     for release in Release::all()? {
         // Data that began before release 0.2 also goes back to 0.1.
         let mut older = if release.has_users() { Vec::new() } else { vec![release_0_1()?] };
-        older.extend([release_0_2()?, release_0_3()?, release_0_4()?, release_0_5()?, released()?]);
+        older.extend([release_0_2()?, release_0_3()?, release_0_4()?, release_0_5()?]);
+        older.extend([release_0_6()?, released()?]);
         let unpacked = release.unpack()?;
         for case in release.cases() {
             println!("checking {} {case}", release.name);

@@ -2,7 +2,7 @@
 
 use super::{files, links, read, top};
 
-/// The pages that releases 0.1 to 0.6 name. Never remove an entry: users still run those releases.
+/// The pages that releases 0.1 to 0.7 name. Never remove an entry: users still run those releases.
 const PAGES: &[&str] = &[
     // Errors of `kubectl quorate`.
     "docs/kubernetes/api.md",
@@ -19,6 +19,8 @@ const PAGES: &[&str] = &[
     "docs/troubleshooting.md",
     "proto/README.md",
     "server/README.md",
+    // The alert rules for hosts.
+    "docs/monitoring.md#alerts-on-hosts",
 ];
 
 /// The alerts of those releases. The anchor of each runbook is the name of its alert.
@@ -45,6 +47,7 @@ const ALERTS: &[&str] = &[
     "QuorateStoreRepaired",
     "QuorateNotRecoverable",
     "QuorateOperatorWatchFailing",
+    "QuorateAlarmRaised",
 ];
 
 fn resolves(link: &str) -> bool {

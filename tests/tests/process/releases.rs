@@ -7,7 +7,7 @@ use quorate_harness::blocking::succeed;
 use quorate_harness::process::disk::Disk;
 use quorate_harness::process::{START_DEADLINE, Server};
 use quorate_harness::release::{
-    ARCHIVED_CASES, Client, Fixture, Release, copy, increments, list, repairs, run, surface,
+    ARCHIVED_CASES, Client, Fixture, Release, copy, increments, jobs, list, repairs, run, surface,
     targets,
 };
 
@@ -185,6 +185,11 @@ fn start_uses_released_increments() -> Outcome {
 #[test]
 fn loss_of_released_increments_revives_no_key() -> Outcome {
     check_each(Release::has_increments, increments::check_loss)
+}
+
+#[test]
+fn retry_accepts_the_restore_of_a_released_job() -> Outcome {
+    check_each(Release::has_job_records, jobs::check)
 }
 
 #[test]

@@ -13,7 +13,8 @@ use serde_json::Value;
 
 use self::fixture::{Fixture, assert_fails};
 use crate::{
-    Outcome, current, quorate, release_0_2, release_0_3, release_0_4, release_0_5, released,
+    Outcome, current, quorate, release_0_2, release_0_3, release_0_4, release_0_5, release_0_6,
+    released,
 };
 
 /// This key protects nothing else.
@@ -104,6 +105,11 @@ fn recorded_times_restore_as_in_0_4() -> Outcome {
 #[test]
 fn recorded_times_restore_as_in_0_5() -> Outcome {
     compare_restored_times(&Release::v0_5(), &release_0_5()?)
+}
+
+#[test]
+fn recorded_times_restore_as_in_0_6() -> Outcome {
+    compare_restored_times(&Release::v0_6(), &release_0_6()?)
 }
 
 fn compare_restored_times(release: &Release, binary: &Path) -> Outcome {

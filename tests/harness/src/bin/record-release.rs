@@ -11,7 +11,7 @@ use quorate_harness::process::archiver::Status;
 use quorate_harness::process::disk::Disk;
 use quorate_harness::process::{START_DEADLINE, Server, locate};
 use quorate_harness::release::{
-    Client, Fixture, KilledOnDrop, Release, copy, increments, repairs, run, surface, targets,
+    Client, Fixture, KilledOnDrop, Release, copy, increments, jobs, repairs, run, surface, targets,
 };
 
 /// This key protects nothing else.
@@ -59,6 +59,10 @@ fn main() -> anyhow::Result<()> {
         println!("recording increments and salvaged");
         increments::record(&binary, work.path())?;
         repairs::record_salvage(&binary, work.path())?;
+    }
+    if release.has_job_records() {
+        println!("recording job");
+        jobs::record(&binary, work.path())?;
     }
     release.pack(work.path())?;
     record_surface(&release, &binary, &source)?;

@@ -14,10 +14,12 @@
 //!                        marked/           a cluster with a member that waits for its repair; see `repairs`
 //!                        salvaged/         a snapshot whose manifest says that it lacks data; see `repairs`
 //!                        increments/       a member whose index file has increments; see `increments`
+//!                        job/              the finished work of a restore Job, with its record; see `jobs`
 //! ```
 
 mod client;
 pub mod increments;
+pub mod jobs;
 pub mod repairs;
 pub mod surface;
 pub mod targets;
@@ -49,6 +51,8 @@ const FOURTH: &str = "939d1c2";
 const FIFTH: &str = "2bfc105";
 /// Release 0.5 is the last release without increments of index files, and without the mark of a lossy salvage.
 const SIXTH: &str = "624bad3";
+/// Release 0.6 is the last release whose restore Jobs leave no record for a retry.
+const SEVENTH: &str = "8f59405";
 /// The histories of the recorded data directories. A release has the cases up to the first that it does not support.
 const CASES: [&str; 12] = [
     "stopped",
@@ -87,6 +91,10 @@ impl Release {
         Release { name: SIXTH.to_owned() }
     }
 
+    pub fn v0_6() -> Release {
+        Release { name: SEVENTH.to_owned() }
+    }
+
     pub fn cases(&self) -> &'static [&'static str] {
         let unsupported = match self.name.as_str() {
             FIRST => "cluster",
@@ -120,6 +128,11 @@ impl Release {
     /// Returns whether the release writes increments of index files, and marks a lossy salvage in its manifest.
     pub fn has_increments(&self) -> bool {
         self.has_seal() && self.name != SIXTH
+    }
+
+    /// Returns whether a restore Job of the release records its task for a retry.
+    pub fn has_job_records(&self) -> bool {
+        self.has_increments() && self.name != SEVENTH
     }
 
     /// Returns the smallest disk that the release supported.
