@@ -17,6 +17,7 @@ use crate::clients::tasks::{Pending, Tasks};
 use crate::clients::traffic::Traffic;
 use crate::coverage::Activity;
 use crate::invariants::Violation;
+use crate::invariants::agreement::{Agreement, AppliedState};
 use crate::member::{RunningMember, TICK_MS};
 use crate::network::{Caller, Content, Network, Packet, Reply};
 use crate::node::faults::ProcessEnd;
@@ -156,6 +157,24 @@ impl Machine {
             _ if raft.applied_index + LAGGING_ENTRIES < newest_index => Activity::Lag,
             _ => Activity::Follow,
         }
+    }
+
+    /// Records the state that a process has recovered, if no member was seen to apply that much.
+    ///
+    /// A leader that stops may still commit and apply entries, such as the removal of a member, and exit before its
+    /// peers learn of that commit. Its next process acts on those entries at once, for example by expelling the removed
+    /// member. So they must count from now on, and each peer must later reach the same state.
+    pub(super) fn record_recovered(
+        &mut self,
+        process: &RunningMember,
+        agreement: &mut Agreement,
+    ) -> Result<(), Violation> {
+        let applied_index = process.published().raft.applied_index;
+        if applied_index > agreement.applied_index() {
+            self.conf_state = process.conf_state();
+            agreement.applied(applied_index, AppliedState::of(process))?;
+        }
+        Ok(())
     }
 
     /// Takes a process that has just started.

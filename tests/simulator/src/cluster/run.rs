@@ -368,7 +368,10 @@ impl Run {
     pub(super) fn take_started(&mut self, at: usize, started: Started) -> Result<(), Violation> {
         self.traffic.leases.leader_changed();
         match started {
-            Started::Runs(process) => self.machines[at].run(*process, self.now_us),
+            Started::Runs(process) => {
+                self.machines[at].record_recovered(&process, &mut self.agreement)?;
+                self.machines[at].run(*process, self.now_us);
+            }
             Started::Searches(search) => {
                 self.machines[at].pull = Some(Pull::new(*search, self.now_us))
             }
@@ -426,13 +429,7 @@ impl Run {
             return Ok(());
         }
         machine.compared_index = raft.applied_index;
-        let state = AppliedState {
-            revisions: process.revisions(),
-            leases: process.leases(),
-            alarms: process.handle.alarms().to_vec(),
-            members: process.handle.members().to_vec(),
-            conf_state: process.conf_state(),
-        };
+        let state = AppliedState::of(process);
         machine.conf_state.clone_from(&state.conf_state);
         let leases = state.leases.clone();
         if !self.agreement.applied(raft.applied_index, state)? {
@@ -442,7 +439,7 @@ impl Run {
         // An inspection reads the store past all checks.
         let can_inspect =
             machine.is_ready && !machine.node.is_damaged() && !machine.node.disk().has_outage();
-        // A stop applies entries to the model, but `agreement` does not see those entries.
+        // A stop applies entries to the model, but `agreement` sees those entries only at the next start.
         let is_newest = Some(raft.applied_index) >= stopped_index;
         if can_inspect && is_newest && !std::mem::replace(&mut machine.is_inspected, true) {
             let end = machine.node.inspect(process, &mut self.traffic)?;

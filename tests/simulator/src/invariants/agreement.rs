@@ -8,6 +8,7 @@ use quorate_server::logic::state_machine::{Alarm, Member};
 use super::Violation;
 use crate::history::Revisions;
 use crate::history::leases::HeldLeases;
+use crate::member::RunningMember;
 
 /// The leaders and states that members have had so far.
 #[derive(Debug, Default)]
@@ -27,6 +28,18 @@ pub struct AppliedState {
     pub members: Vec<Member>,
     /// Raft's configuration.
     pub conf_state: ConfState,
+}
+
+impl AppliedState {
+    pub(crate) fn of(process: &RunningMember) -> Self {
+        Self {
+            revisions: process.revisions(),
+            leases: process.leases(),
+            alarms: process.handle.alarms().to_vec(),
+            members: process.handle.members().to_vec(),
+            conf_state: process.conf_state(),
+        }
+    }
 }
 
 impl Agreement {
