@@ -116,6 +116,9 @@ pub(crate) struct PacedFile {
     ///
     /// redb syncs a grown file while it holds a lock that each new read transaction needs. The owner thread may wait for that
     /// lock in order to compare a value. It then sends no heartbeats, and cannot switch the pacer off either.
+    ///
+    /// That sync must not be skipped. The copy of a rewrite ignores redb's syncs, so its first sync after
+    /// a growth may be its last one, which has to report the error of any slice.
     has_grown: AtomicBool,
 }
 

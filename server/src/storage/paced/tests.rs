@@ -207,9 +207,20 @@ fn sync_of_grown_file_is_not_paced() {
     file.set_len(1 << 30).unwrap();
     file.sync_data().unwrap();
     assert!(disk.take_slices().is_empty());
+    assert_eq!(disk.0.lock().synced_pages, 100);
     scatter(&file, 100);
     file.sync_data().unwrap();
     assert_eq!(disk.0.lock().synced_pages, 100, "the next sync is paced again");
+}
+
+#[test]
+fn sync_of_grown_file_reports_an_earlier_failed_slice() {
+    let (disk, file) = paced(2000, 500);
+    disk.0.lock().failing_slice = Some(2);
+    scatter(&file, 10);
+    file.start_writeback();
+    file.set_len(1 << 30).unwrap();
+    assert_eq!(file.sync_data().unwrap_err().kind(), io::ErrorKind::StorageFull);
 }
 
 /// A busy WAL puts one request between any two slices.

@@ -1,6 +1,6 @@
 //! The state of the simulated disk, and its operations.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -36,8 +36,11 @@ pub(super) struct Disk {
     locks: BTreeMap<PathBuf, u64>,
     inode_next: Inode,
     lock_next: u64,
+    handle_next: u64,
     pages_used: u64,
     pub(super) pages_max: Option<u64>,
+    /// See [`super::SimFs::take_unsynced_renames`].
+    pub(super) unsynced_renames: Vec<PathBuf>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -48,6 +51,15 @@ struct OpenFile {
     /// Known only for state stores.
     pages: Pages,
     handles: u64,
+    /// The handles of this process, open or closed, that have written to the file since their own last successful sync.
+    unsynced_writers: BTreeSet<u64>,
+}
+
+impl OpenFile {
+    fn forget_handles(&mut self) {
+        self.handles = 0;
+        self.unsynced_writers.clear();
+    }
 }
 
 /// An open file of one process.
@@ -55,6 +67,7 @@ struct OpenFile {
 pub(super) struct FileHandle {
     pub(super) process: u64,
     pub(super) inode: Inode,
+    id: u64,
 }
 
 impl Disk {
@@ -70,8 +83,10 @@ impl Disk {
             locks: BTreeMap::new(),
             inode_next: ROOT + 1,
             lock_next: 0,
+            handle_next: 0,
             pages_used: 0,
             pages_max: None,
+            unsynced_renames: Vec::new(),
         }
     }
 
@@ -83,7 +98,7 @@ impl Disk {
         fork.files = self.files.clone();
         fork.inode_next = self.inode_next;
         fork.pages_max = self.pages_max;
-        fork.files.values_mut().for_each(|file| file.handles = 0);
+        fork.files.values_mut().for_each(OpenFile::forget_handles);
         fork.collect();
         fork
     }
@@ -109,7 +124,7 @@ impl Disk {
         self.process += 1;
         self.down = false;
         self.locks.clear();
-        self.files.values_mut().for_each(|file| file.handles = 0);
+        self.files.values_mut().for_each(OpenFile::forget_handles);
         self.collect();
     }
 
@@ -147,7 +162,7 @@ impl Disk {
     fn collect(&mut self) {
         let held = self.names.files();
         self.files.retain(|inode, file| held.contains(inode) || file.handles > 0);
-        let visible: std::collections::BTreeSet<Inode> =
+        let visible: BTreeSet<Inode> =
             self.names.paths().into_iter().map(|(_, inode)| inode).collect();
         self.pages_used = self
             .files
@@ -176,7 +191,8 @@ impl Disk {
         let file = self.file(inode);
         file.handles += 1;
         path.clone_into(&mut file.path);
-        Ok(FileHandle { process: self.process, inode })
+        self.handle_next += 1;
+        Ok(FileHandle { process: self.process, inode, id: self.handle_next })
     }
 
     fn create(&mut self, path: &Path) -> io::Result<Inode> {
@@ -200,16 +216,19 @@ impl Disk {
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         self.check_process(self.process)?;
         let node = self.names.find(from).ok_or_else(|| not_found(from))?;
-        let (from, slot) = (self.names.slot(from)?, self.names.slot(to)?);
+        let (old_slot, slot) = (self.names.slot(from)?, self.names.slot(to)?);
         if matches!(self.names.get(&slot), Some(Node::Folder(_))) {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, "a folder is in the way"));
         }
-        if from == slot {
+        if old_slot == slot {
             return Ok(());
         }
-        self.change_names(OpKind::Rename, to, vec![(from, None), (slot, Some(node))])?;
+        self.change_names(OpKind::Rename, to, vec![(old_slot, None), (slot, Some(node))])?;
         if let Node::File(inode) = node {
             to.clone_into(&mut self.file(inode).path);
+            if !self.file(inode).unsynced_writers.is_empty() {
+                self.unsynced_renames.push(from.to_owned());
+            }
         }
         self.collect();
         Ok(())
@@ -359,7 +378,8 @@ impl Disk {
         };
         let done = if ends_process(fault) && self.rng.percent(50) { data.len() } else { done };
         self.pages_used += self.file(handle.inode).content.pages_missing(at, done);
-        let OpenFile { path, content, pages, .. } = self.file(handle.inode);
+        let OpenFile { path, content, pages, unsynced_writers, .. } = self.file(handle.inode);
+        unsynced_writers.insert(handle.id);
         if path.extension().is_some_and(|end| end == "redb" || end == "part") {
             pages.note_write(content, at, done);
         }
@@ -402,7 +422,11 @@ impl Disk {
         self.check_process(handle.process)?;
         let fault = self.draw_fault(OpKind::Sync, handle, (0, 0));
         match fault {
-            None => self.file(handle.inode).content.sync(),
+            None => {
+                let file = self.file(handle.inode);
+                file.content.sync();
+                file.unsynced_writers.remove(&handle.id);
+            }
             Some(fault) if !ends_process(Some(fault)) => {
                 let file = self.files.get_mut(&handle.inode).expect("it has a handle");
                 file.content.sync_failing(&mut self.rng);

@@ -201,6 +201,12 @@ impl SimFs {
         std::mem::take(&mut self.disk.lock().faults.injected)
     }
 
+    /// Returns the old names of the files that were renamed since the last call, although a handle that had written to
+    /// them had not synced those writes itself.
+    pub fn take_unsynced_renames(&self) -> Vec<PathBuf> {
+        std::mem::take(&mut self.disk.lock().unsynced_renames)
+    }
+
     /// Returns the pages of a state store that were ever written.
     pub fn written_pages(&self, path: &Path) -> Vec<usize> {
         self.disk.lock().written_pages(path)

@@ -436,3 +436,16 @@ mod redb_on_disk {
         assert!(caught.count() > 5);
     }
 }
+
+#[test]
+fn only_the_writer_can_sync_before_a_rename() {
+    for writer_syncs in [true, false] {
+        let disk = SimFs::new(1);
+        let writer = create(&disk, "part");
+        writer.write_at(0, b"new").unwrap();
+        let syncing = if writer_syncs { writer } else { create(&disk, "part") };
+        syncing.sync_data().unwrap();
+        disk.rename(path("part"), path("whole")).unwrap();
+        assert_eq!(disk.take_unsynced_renames().is_empty(), writer_syncs);
+    }
+}

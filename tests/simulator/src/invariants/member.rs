@@ -1,5 +1,7 @@
 //! The invariants of one member, checked by the scenario at the moments that they are about.
 
+use std::path::PathBuf;
+
 use quorate_server::logic::mvcc::Sizes;
 use quorate_server::member::runtime::Report;
 
@@ -50,6 +52,26 @@ pub fn vote_is_kept(
         return Err(Violation::new("votes are kept", text));
     }
     Ok(())
+}
+
+/// A new state store gets its name only after the handle that has written it has synced it.
+///
+/// A member opens the copy of a rewrite again before it renames the copy, and redb syncs that second handle. So no
+/// power cut reveals a missing sync of the first handle. But Linux reports a lost write only once. If a writeback of
+/// the first handle has received that error, the sync of the second handle succeeds, and a copy that lacks pages
+/// replaces the intact store. A copy's writeback begins after 4 MiB, which no simulated store reaches, so this
+/// invariant checks the syncs themselves.
+///
+/// # Errors
+/// The violation.
+pub fn writer_syncs_new_store(unsynced_renames: &[PathBuf]) -> Result<(), Violation> {
+    match unsynced_renames.iter().find(|path| path.to_string_lossy().ends_with(".redb.part")) {
+        Some(path) => {
+            let text = format!("{} was renamed before its writer had synced it", path.display());
+            Err(Violation::new("the writer of a new store syncs it", text))
+        }
+        None => Ok(()),
+    }
 }
 
 /// The store exceeds its quota only by requests that were admitted before the quota was reached.

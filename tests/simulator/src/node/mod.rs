@@ -21,7 +21,9 @@ use super::fs::{FaultRates, SimFs};
 use super::history::Event;
 use super::invariants::Violation;
 use super::invariants::exits::{Exit, Phase};
-use super::invariants::member::{quota_holds, sizes_equal_rows, start_uses_index_file};
+use super::invariants::member::{
+    quota_holds, sizes_equal_rows, start_uses_index_file, writer_syncs_new_store,
+};
 use super::member::inspect::{Inspection, inspect};
 use super::member::{Member, RunningMember};
 use quorate_seeds::{MILLION, Rng};
@@ -313,6 +315,7 @@ impl Node {
         traffic: &mut Traffic,
     ) -> Result<Option<ProcessEnd>, Violation> {
         self.note_faults(Phase::Service, &mut traffic.record);
+        writer_syncs_new_store(&self.disk().take_unsynced_renames())?;
         if self.disk().is_down() {
             return Ok(Some(ProcessEnd::DiskDown));
         }
