@@ -1,6 +1,7 @@
 //! The model that judges the simulator's members answers as a real etcd does: random requests get equal replies.
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::diff::normal::{omit_keys_only_leases, visit_ranges};
 use quorate_harness::load::connect;
 use quorate_harness::process::Server;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
@@ -80,6 +81,17 @@ fn replaces_key(model: &Model, revision: i64) -> bool {
     changes.iter().any(|(key, version)| version.kv.is_none() && model.at(key, revision).is_some())
 }
 
+fn without_keys_only_leases(request: &Request, mut reply: Reply) -> Reply {
+    match (request, &mut reply) {
+        (Request::Range(request), Reply::Range(reply)) => omit_keys_only_leases(request, reply),
+        (Request::Txn(request), Reply::Txn(reply)) => {
+            visit_ranges(request, reply, omit_keys_only_leases)
+        }
+        _ => {}
+    }
+    reply
+}
+
 async fn compare(clients: &mut Clients, seed: u64) -> Outcome {
     let mut model = Model::new();
     let mut workload = Workload::new(Shape::default(), Rng::new(seed));
@@ -105,7 +117,7 @@ async fn compare(clients: &mut Clients, seed: u64) -> Outcome {
         if compacted_or_hashed(&request, &model).is_some_and(|at| replaces_key(&model, at)) {
             continue;
         }
-        let expected = model.call(&request);
+        let expected = model.call(&request).map(|reply| without_keys_only_leases(&request, reply));
         let given = clients.call(request.clone()).await;
         refused += usize::from(expected.is_err());
         match (&expected, &given) {

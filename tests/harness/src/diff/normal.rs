@@ -6,6 +6,8 @@
 //! limit can cut through a group of such keys, and it is random which of them etcd returns. Then only their number and
 //! their sort value are compared. A range with `keys_only` that is sorted by value does not show the groups. There only
 //! the set of keys is compared, or its size if a limit cut it.
+//!
+//! One result differs on purpose: see [`omit_keys_only_leases`].
 
 use std::cmp::Ordering;
 use std::ops::Not as _;
@@ -31,8 +33,8 @@ pub fn normal(operation: &Operation, mut reply: Reply) -> Reply {
         mask_header(header);
     }
     match (operation.request(), &mut reply) {
-        (Operation::Range(request), Reply::Range(reply)) => order_ties(request, reply),
-        (Operation::Txn(request), Reply::Txn(reply)) => normal_txn(request, reply),
+        (Operation::Range(request), Reply::Range(reply)) => normal_range(request, reply),
+        (Operation::Txn(request), Reply::Txn(reply)) => visit_ranges(request, reply, normal_range),
         (_, Reply::MemberList(reply)) => mask_members(reply),
         (_, Reply::Status(reply)) => mask_status(reply),
         _ => {}
@@ -76,19 +78,42 @@ fn mask_status(reply: &mut StatusResponse) {
     mask_size(&mut reply.db_size_in_use);
 }
 
-fn normal_txn(request: &TxnRequest, reply: &mut TxnResponse) {
+/// Calls `visit` for each range that a transaction has run, at every depth.
+pub fn visit_ranges(
+    request: &TxnRequest,
+    reply: &mut TxnResponse,
+    visit: fn(&RangeRequest, &mut RangeResponse),
+) {
     let branch = if reply.succeeded { &request.success } else { &request.failure };
     for (op, response) in branch.iter().zip(&mut reply.responses) {
         match (&op.request, &mut response.response) {
             (Some(Request::RequestRange(request)), Some(Response::ResponseRange(reply))) => {
-                order_ties(request, reply);
+                visit(request, reply);
             }
             (Some(Request::RequestTxn(request)), Some(Response::ResponseTxn(reply))) => {
-                normal_txn(request, reply);
+                visit_ranges(request, reply, visit);
             }
             _ => {}
         }
     }
+}
+
+fn normal_range(request: &RangeRequest, reply: &mut RangeResponse) {
+    omit_keys_only_leases(request, reply);
+    order_ties(request, reply);
+}
+
+/// Removes the leases that etcd 3.7.3 omits: those of a `keys_only` range that is not sorted by value.
+///
+/// That is a [regression](https://github.com/etcd-io/etcd/issues/22209) of etcd. Quorate returns these leases, as etcd
+/// 3.4 to 3.6 do. The simulator and the conformance claim 3.2.9a check them.
+pub fn omit_keys_only_leases(request: &RangeRequest, reply: &mut RangeResponse) {
+    if !request.keys_only || request.sort_target() == SortTarget::Value {
+        return;
+    }
+    let Ok(kvs) = decode(&reply.kvs) else { return };
+    reply.kvs =
+        kvs.into_iter().map(|kv| KeyValue { lease: 0, ..kv }.encode_to_vec().into()).collect();
 }
 
 fn order_ties(request: &RangeRequest, reply: &mut RangeResponse) {
@@ -257,6 +282,25 @@ mod tests {
         assert_eq!(by_version(&[("a", 1), ("b", 2)]), by_version(&[("a", 1), ("c", 2)]));
         assert_ne!(by_version(&[("a", 1), ("b", 2)]), by_version(&[("b", 1), ("b", 2)]));
         assert_ne!(by_version(&[("a", 1), ("b", 2)]), by_version(&[("a", 1), ("b", 3)]));
+    }
+
+    #[test]
+    fn lease_counts_wherever_etcd_returns_it() {
+        for (keys_only, target, counts) in [
+            (true, SortTarget::Key, false),
+            (true, SortTarget::Mod, false),
+            (true, SortTarget::Value, true),
+            (false, SortTarget::Key, true),
+        ] {
+            let request =
+                RangeRequest { keys_only, sort_target: target.into(), ..Default::default() };
+            let with_lease = |lease| {
+                let kvs = vec![KeyValue { lease, ..Default::default() }.encode_to_vec().into()];
+                let reply = RangeResponse { kvs, ..Default::default() };
+                normal(&Operation::Range(request.clone()), Reply::Range(reply))
+            };
+            assert_eq!(with_lease(5) != with_lease(0), counts, "{request:?}");
+        }
     }
 
     #[test]

@@ -94,13 +94,10 @@ fn sort(range: &RangeRequest, found: &mut [KeyValue]) {
     });
 }
 
-/// Encodes a key for the reply. With `keys_only`, etcd 3.7 leaves out the lease as well, unless it sorts by value.
+/// Encodes a key for the reply. `keys_only` leaves out only the value, as in etcd 3.4 to 3.6.
 fn shown(mut kv: KeyValue, range: &RangeRequest) -> Bytes {
     if range.keys_only {
         kv.value = Bytes::new();
-        if SortTarget::try_from(range.sort_target) != Ok(SortTarget::Value) {
-            kv.lease = 0;
-        }
     }
     kv.encode_to_vec().into()
 }

@@ -302,7 +302,6 @@ impl RangeRead {
             for (FoundKey { version, .. }, row) in found.into_iter().zip(rows) {
                 let damaged = RowsError::Damaged(version.revision);
                 let KeyValue { key, value, numbers } = stored::decode(&row).ok_or(damaged)?;
-                // As in etcd, a `keys_only` reply has the leases if the sort has read the rows.
                 let row =
                     if self.query.keys_only { stored::encode(&key, b"", numbers) } else { row };
                 let reply_bytes = row.len();
@@ -355,13 +354,13 @@ impl FoundKey {
     }
 }
 
-/// As in etcd 3.7, a row from the index has no lease.
+/// etcd 3.7.3 omits the lease here. That is a regression: clients such as Vitess read leases from `keys_only` ranges.
 fn numbers_in_index(version: &Version) -> Numbers {
     Numbers {
         create_revision: version.create_revision,
         mod_revision: version.revision.main,
         version: version.version,
-        lease: 0,
+        lease: version.lease,
     }
 }
 

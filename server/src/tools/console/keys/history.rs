@@ -56,7 +56,7 @@ pub(super) async fn version(
     key: &Bytes,
     revision: i64,
 ) -> Result<Option<Version>, CallError> {
-    // With `keys_only`, a response has the lease only if the member read the row for a sort by value.
+    // With `keys_only`, etcd 3.7.3 and Quorate up to release 0.7 return the lease only if they sort by value.
     let request = RangeRequest {
         key: key.clone(),
         revision,
