@@ -75,6 +75,8 @@ where
 pub(super) struct Layout {
     parts: VecDeque<Part>,
     bytes: usize,
+    /// The time on the clock of the pins at which the pins of all parts were last renewed.
+    renewed_ms: Option<u64>,
 }
 
 enum Part {
@@ -123,7 +125,7 @@ impl Reply for TxnResponse {
                 Operation::ResponseDeleteRange(delete) => delete.lay_out(unplaced).into_field(3),
                 Operation::ResponseTxn(txn) => txn.lay_out(unplaced).into_field(4),
             };
-            let Layout { parts, bytes } = response.into_field(RESPONSES);
+            let Layout { parts, bytes, .. } = response.into_field(RESPONSES);
             layout.parts.extend(parts);
             layout.bytes += bytes;
         }
@@ -191,14 +193,22 @@ impl Layout {
         tonic::body::Body::new(StreamBody::new(frames))
     }
 
+    /// Returns the unsent reads whose pins the caller must renew, because the client takes a piece at `now_ms`.
+    ///
+    /// The ranges of a transaction may read different revisions, each under its own pin. A transaction can have
+    /// thousands of ranges with a piece each, so renewing all pins for each piece would take quadratic time. The clock
+    /// of the pins advances only with the owner's ticks, and a second renewal within one tick would change nothing.
+    fn due_renewals(&mut self, now_ms: u64) -> impl Iterator<Item = &LateRead> {
+        let is_due = self.renewed_ms.replace(now_ms) != Some(now_ms);
+        is_due.then_some(&self.parts).into_iter().flatten().filter_map(|part| match part {
+            Part::Rows(_, read) => Some(read),
+            Part::Encoded(_) => None,
+        })
+    }
+
     /// Returns the bytes up to the end of the next rows. An empty piece is the end of the message.
     async fn next_piece(&mut self, context: &Context) -> Result<Bytes, Status> {
-        // The ranges of a transaction may read different revisions, each under its own pin.
-        for part in &self.parts {
-            if let Part::Rows(_, read) = part {
-                read.renew();
-            }
-        }
+        self.due_renewals(context.handle().view().clock_ms()).for_each(LateRead::renew);
         let mut piece = BytesMut::new();
         while let Some(part) = self.parts.front_mut() {
             match part {
@@ -323,6 +333,24 @@ mod tests {
             unsent_bytes -= layout.next_piece(&context).await.unwrap().len();
             view.advance_clock(PIN_MS_MAX / 4);
         }
+    }
+
+    #[tokio::test]
+    async fn pins_of_many_gets_are_renewed_once_per_tick() {
+        let context = filled();
+        put(&context, "large", &"v".repeat(70_000));
+        let get = RangeRequest { key: "large".into(), serializable: true, ..Default::default() };
+        let success = vec![RequestOp { request: Some(Op::RequestRange(get)) }; 100];
+        let late = LateReads::default();
+        let mut request = Request::new(TxnRequest { success, ..Default::default() });
+        request.extensions_mut().insert(late.clone());
+        let reply = Kv::txn(&KvService::new(context.clone()), request).await.unwrap().into_inner();
+        let mut layout = Layout::of(reply, late.take()).unwrap();
+
+        layout.next_piece(&context).await.unwrap();
+        let now_ms = context.handle().view().clock_ms();
+        assert_eq!(layout.due_renewals(now_ms).count(), 0);
+        assert_eq!(layout.due_renewals(now_ms + 1).count(), 100);
     }
 
     /// A length beyond 32 bits would wrap around, and the client would see a range without keys.

@@ -205,7 +205,7 @@ impl View {
         self.pins.advance_clock(elapsed_ms, scheduled, key_space.begun_compaction());
     }
 
-    /// Returns the time on the clock of the pins. For the simulator.
+    /// Returns the time on the clock of the pins. Public for the simulator.
     #[doc(hidden)]
     pub fn clock_ms(&self) -> u64 {
         self.pins.now_ms()

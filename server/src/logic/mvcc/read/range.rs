@@ -85,9 +85,12 @@ impl View {
             true => Phase::InOrder,
             false => Phase::Sort(Sorted::new(&query, limit(&query))),
         };
-        let (view, count) = (self.clone(), Count::default());
+        // A read without a limit walks all its keys anyway. Counting them beforehand examines each change since `at`,
+        // which takes quadratic time in a transaction that alternates between puts and ranges.
+        let may_skip_keys = query.count_only || query.limit > 0;
+        let count = if may_skip_keys { Count::NotStarted } else { Count::Unknown };
         RangeRead {
-            view,
+            view: self.clone(),
             pin,
             query,
             at,
@@ -385,9 +388,7 @@ fn limit(query: &RangeQuery) -> Option<usize> {
 /// now 10 keys, at 11.0        since 8.0: a created at 9.0, b deleted at 10.0, c created at 11.0
 /// count as of 8.0             10 - (1 - 1 + 1) = 9
 /// ```
-#[derive(Default)]
 enum Count {
-    #[default]
     NotStarted,
     /// `count` is the number at `upto`, less the growth that the changes up to `from` made.
     Counting {
@@ -396,7 +397,7 @@ enum Count {
         upto: Revision,
     },
     Known(i64),
-    /// The window has evicted some of the changes. The read must walk all keys to count them.
+    /// The read counts the keys in its walk, because it needs all of them, or because the window has evicted changes.
     Unknown,
 }
 
