@@ -17,6 +17,7 @@ mod rehearse;
 pub mod snapshot;
 
 use std::ffi::OsString;
+use std::io;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{ArgMatches, Command};
@@ -128,6 +129,14 @@ fn without_dashes(arg: &OsString) -> Option<&str> {
     let text = arg.to_str()?.strip_prefix('-')?;
     let flag = text.strip_prefix('-').unwrap_or(text);
     flag.starts_with(|c: char| c.is_ascii_alphabetic()).then_some(flag)
+}
+
+/// Takes the result of printing, and ignores that the reader has gone, as after `| head`.
+fn unless_closed(printed: io::Result<()>) -> io::Result<()> {
+    match printed {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        printed => printed,
+    }
 }
 
 /// Returns the environment variables that are valid UTF-8.

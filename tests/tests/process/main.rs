@@ -11,6 +11,7 @@ mod access;
 mod archive;
 mod auto_compaction;
 mod buckets;
+mod closed_output;
 mod cluster;
 mod conformance;
 mod connections;

@@ -164,7 +164,7 @@ pub(super) async fn defrag(client: &Client, args: &ArgMatches) -> Result<(), Fai
         let reply = client.of_endpoint(&endpoint).call_once("defrag", call).await;
         let took = duration(start.elapsed());
         match reply {
-            Ok(_) => output::write(
+            Ok(_) => output::write_report(
                 format!("Finished defragmenting etcd member[{endpoint}]. took {took}\n").as_bytes(),
             )?,
             Err(failure) => {

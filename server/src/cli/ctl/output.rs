@@ -78,6 +78,8 @@ pub(super) struct Output {
     pub(super) is_value_only: bool,
     /// Whether a terminal gets aligned columns instead of the lines of `etcdctl`.
     pub(super) may_align: bool,
+    /// Whether the command goes on once its reader has gone. See [`write_report`].
+    pub(super) is_report: bool,
 }
 
 impl Output {
@@ -88,6 +90,7 @@ impl Output {
             hex: false,
             is_value_only: false,
             may_align: false,
+            is_report: false,
         })
     }
 
@@ -111,17 +114,28 @@ impl Output {
             Format::Table => text.line(reply.table().with_borders()),
             Format::Protobuf => text.bytes = reply.protobuf(),
         }
-        write(&text.bytes)
+        if self.is_report { write_report(&text.bytes) } else { write(&text.bytes) }
     }
 }
 
-/// Writes to standard output.
+/// Writes to standard output. Fails if the reader has gone, which ends a command such as `watch`.
 pub(super) fn write(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     out.write_all(bytes).and_then(|()| out.flush()).map_err(|error| match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::new(CLOSED_PIPE, String::new()),
         _ => Failure::new(Failure::ERROR, format!("cannot write to standard output: {error}")),
     })
+}
+
+/// Writes to standard output for a command with a finite plan of writes, and drops the text if the reader has gone.
+///
+/// In `undelete --yes | head -3`, the reader leaves after three lines of the plan. The user has still asked for the
+/// writes, and has seen lines that announce them. So the command finishes, and its exit code tells the result.
+pub(super) fn write_report(bytes: &[u8]) -> Result<(), Failure> {
+    match write(bytes) {
+        Err(Failure::Command { code: CLOSED_PIPE, .. }) => Ok(()),
+        written => written,
+    }
 }
 
 /// Output as it is written. Keys and values can hold any bytes.

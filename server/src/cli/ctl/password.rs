@@ -8,6 +8,7 @@ use rustix::termios::{
 };
 
 use super::args::warn;
+use crate::cli::unless_closed;
 
 const LINE_BYTES_MAX: u64 = 4096;
 
@@ -16,7 +17,7 @@ pub(super) fn ask(prompt: &str) -> Result<String, String> {
     text(match tcgetattr(io::stdin()) {
         Ok(terminal) => ask_terminal(prompt, &terminal),
         // Scripts that were written for `etcdctl` expect the prompt in their output.
-        Err(_) => writeln!(io::stdout(), "{prompt}").and_then(|()| read_line(b'\n')),
+        Err(_) => unless_closed(writeln!(io::stdout(), "{prompt}")).and_then(|()| read_line(b'\n')),
     })
 }
 
@@ -24,7 +25,7 @@ pub(super) fn ask(prompt: &str) -> Result<String, String> {
 pub(super) fn ask_on_stderr(prompt: &str) -> Result<String, String> {
     text(match tcgetattr(io::stdin()) {
         Ok(terminal) => ask_terminal(prompt, &terminal),
-        Err(_) => writeln!(io::stderr(), "{prompt}").and_then(|()| read_line(b'\n')),
+        Err(_) => unless_closed(writeln!(io::stderr(), "{prompt}")).and_then(|()| read_line(b'\n')),
     })
 }
 
@@ -60,9 +61,9 @@ fn ask_terminal(prompt: &str, terminal: &Termios) -> io::Result<Vec<u8>> {
     silent.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
     silent.special_codes[SpecialCodeIndex::VEOL] = interrupt;
     tcsetattr(io::stdin(), OptionalActions::Now, &silent)?;
-    let line = write!(io::stderr(), "{prompt}").and_then(|()| read_line(interrupt));
+    let line = unless_closed(write!(io::stderr(), "{prompt}")).and_then(|()| read_line(interrupt));
     tcsetattr(io::stdin(), OptionalActions::Now, terminal)?;
-    writeln!(io::stderr())?;
+    unless_closed(writeln!(io::stderr()))?;
     if line.as_ref().is_ok_and(|line| line.last() == Some(&interrupt)) {
         kill_process(getpid(), Signal::INT)?;
         return Err(io::ErrorKind::Interrupted.into());

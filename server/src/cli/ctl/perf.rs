@@ -82,7 +82,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         let revision = deleted.header.map_or(0, |header| header.revision);
         let request = CompactionRequest { revision, physical: true };
         client.call_once("compaction", async |member| member.kv().compact(request).await).await?;
-        output::write(format!("Compacted with revision {revision}\n").as_bytes())?;
+        output::write_report(format!("Compacted with revision {revision}\n").as_bytes())?;
     }
     if is_set(args, "auto-defrag") {
         for endpoint in &client.options.dial.endpoints {
@@ -90,11 +90,11 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
                 member.maintenance().defragment(DefragmentRequest {}).await
             };
             client.of_endpoint(endpoint).call_once("defrag", call).await?;
-            output::write(format!("Defragmented {endpoint:?}\n").as_bytes())?;
+            output::write_report(format!("Defragmented {endpoint:?}\n").as_bytes())?;
         }
     }
     let (verdict, is_passed) = results.verdict(f64::from(load.writes_per_second));
-    output::write(verdict.as_bytes())?;
+    output::write_report(verdict.as_bytes())?;
     if is_passed { Ok(()) } else { Err(Failure::new(Failure::ERROR, "")) }
 }
 

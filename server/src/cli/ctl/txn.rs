@@ -31,7 +31,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     let output = client.options.output.check::<Transaction>()?;
     let is_interactive = args::is_set(args, "interactive");
     let ask = |part: &str| match is_interactive {
-        true => output::write(format!("{part}\n").as_bytes()),
+        true => output::write_report(format!("{part}\n").as_bytes()),
         false => Ok(()),
     };
     let mut input = std::io::stdin().lock();

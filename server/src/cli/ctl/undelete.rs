@@ -69,7 +69,8 @@ fn bound(text: &str) -> Result<Bound, input::InputError> {
 }
 
 pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let output = client.options.output.check::<Totals>()?;
+    let output =
+        Output { is_report: is_set(args, "yes"), ..client.options.output }.check::<Totals>()?;
     let request = request(args).await?;
     let found = plan_undelete(&client.failover, &request).await;
     let mut found = found.map_err(|error| unwritten(error.into()))?;

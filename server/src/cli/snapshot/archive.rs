@@ -278,7 +278,7 @@ pub(super) async fn restore_point(
         replayed: Box::new(Progress::counter("Read revision")),
         written: Box::new(Progress::callback("Restored")),
         skipped: |reason| warn(&format!("skipping an object: {reason}")),
-        // A closed stdout fails the last lines anyway.
+        // An unwritable stdout fails the last lines anyway.
         noted: |note| drop(say(note)),
     };
     let restored = point.restore(setup, terms, report).await;

@@ -624,6 +624,8 @@ fn hash(key: &[u8]) -> u64 {
     hasher.finish()
 }
 
+/// Prints a line. A reader that has gone must not stop a restore or a save halfway, nor fail one that has finished.
 fn say(text: &str) -> Result<(), CommandError> {
-    writeln!(io::stdout(), "{text}").map_err(failed("write to standard output"))
+    super::unless_closed(writeln!(io::stdout(), "{text}"))
+        .map_err(failed("write to standard output"))
 }

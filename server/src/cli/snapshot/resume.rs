@@ -232,7 +232,7 @@ fn required_owner() -> Result<String, CommandError> {
 }
 
 async fn watch() {
-    // A closed stdout fails the last lines anyway.
+    // An unwritable stdout fails the last lines anyway.
     let _ =
         say(&format!("Watching for {} s whether an archive still grows", GROWTH_TIME.as_secs()));
     tokio::time::sleep(GROWTH_TIME).await;

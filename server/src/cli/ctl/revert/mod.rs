@@ -14,6 +14,7 @@ use self::advice::Advisor;
 use self::report::{Line, Note, Totals};
 use super::args::{all, flag, integer, is_set, words};
 use super::client::Client;
+use super::output::Output;
 use super::{Failure, say};
 use crate::config::time_ms;
 use crate::tools::backup::archive::{Target, time_text};
@@ -40,7 +41,8 @@ pub(super) fn force_arg() -> Arg {
 }
 
 pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let output = client.options.output.check::<Line<'_>>()?;
+    let output =
+        Output { is_report: is_set(args, "yes"), ..client.options.output }.check::<Line<'_>>()?;
     let time = args.get_one::<i64>("to-time").map(|time_ms| time_text(*time_ms));
     let request = request(args, time.as_deref()).await.map_err(unwritten)?;
     let age_advice = advice_for_age(args, time.as_deref()).unwrap_or_default();

@@ -70,7 +70,7 @@ fn repeat_while_locked<T>(
             result => return result,
         };
         if !is_announced {
-            // A closed stdout fails the last lines anyway.
+            // An unwritable stdout fails the last lines anyway.
             let _ = say(&format!(
                 "Waiting up to {} s for the lock of {}, which an earlier attempt may hold",
                 wait_max.as_secs(),
