@@ -120,6 +120,8 @@ struct LateMember {
     snapshot: Vec<u8>,
     /// The health checks that arrive before the snapshot is sent. The client makes one every 5 s.
     checks: usize,
+    /// Whether the member reports a queue of snapshots, in which nothing moves.
+    has_stuck_queue: bool,
 }
 
 impl LateMember {
@@ -142,20 +144,20 @@ impl LateMember {
                 Some("Status") => {
                     let db_size = self.store_bytes;
                     let status = StatusResponse { header, db_size, ..Default::default() };
-                    Self::reply(respond, &status.encode_to_vec())?;
+                    self.reply(respond, &status.encode_to_vec())?;
                 }
                 Some("Range") => {
                     let range = RangeResponse { header, ..Default::default() };
-                    Self::reply(respond, &range.encode_to_vec())?;
+                    self.reply(respond, &range.encode_to_vec())?;
                 }
                 _ => {
                     self.checks = self.checks.saturating_sub(1);
-                    Self::reply(respond, &[])?;
+                    self.reply(respond, &[])?;
                 }
             }
             if let Some((_, respond)) = waiting.take_if(|_| self.checks == 0) {
                 let blob = self.snapshot.clone().into();
-                Self::reply(
+                self.reply(
                     respond,
                     &SnapshotResponse { blob, ..Default::default() }.encode_to_vec(),
                 )?;
@@ -164,8 +166,15 @@ impl LateMember {
         Ok(())
     }
 
-    fn reply(mut respond: h2::server::SendResponse<bytes::Bytes>, message: &[u8]) -> Outcome {
-        let head = http::Response::builder().header("content-type", "application/grpc");
+    fn reply(
+        &self,
+        mut respond: h2::server::SendResponse<bytes::Bytes>,
+        message: &[u8],
+    ) -> Outcome {
+        let mut head = http::Response::builder().header("content-type", "application/grpc");
+        if self.has_stuck_queue {
+            head = head.header("quorate-snapshot-queue", "7");
+        }
         let mut body = respond.send_response(head.body(())?, false)?;
         let length = u32::try_from(message.len())?.to_be_bytes();
         body.send_data([&[0], &length[..], message].concat().into(), false)?;
@@ -179,7 +188,8 @@ impl LateMember {
 fn save_late(revision: i64, store_bytes: i64, checks: usize, code: i32) -> Result<String> {
     let server = Server::start(&quorate())?;
     let snapshot = std::fs::read(different::save(&server)?)?;
-    let address = LateMember { revision, store_bytes, snapshot, checks }.start()?;
+    let address =
+        LateMember { revision, store_bytes, snapshot, checks, has_stuck_queue: false }.start()?;
     run(&mut command(server.folder(), &format!("snapshot save 1.db --endpoints={address}")), code)
 }
 
@@ -187,6 +197,23 @@ fn save_late(revision: i64, store_bytes: i64, checks: usize, code: i32) -> Resul
 fn member_that_never_sends_is_left() -> Outcome {
     let text = save_late(1, 0, usize::MAX, 1)?;
     ensure!(text.contains("it responds, but sends nothing"), "{text}");
+    Ok(())
+}
+
+/// The downloads ahead in the queue make no progress, as if the member's disk hung.
+#[cfg_attr(long, test)]
+fn member_whose_queue_never_moves_is_left() -> Outcome {
+    let member = LateMember {
+        revision: 1,
+        store_bytes: 0,
+        snapshot: Vec::new(),
+        checks: usize::MAX,
+        has_stuck_queue: true,
+    };
+    let directory = tempfile::tempdir()?;
+    let line = format!("snapshot save 1.db --endpoints={}", member.start()?);
+    let text = run(&mut command(directory.path(), &line), 1)?;
+    ensure!(text.contains("Waiting for a turn") && text.contains("check its disk"), "{text}");
     Ok(())
 }
 

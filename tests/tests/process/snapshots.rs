@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
 use quorate_harness::compare::syncs;
 use quorate_harness::load::{self, Keys, Plan, Work};
 use quorate_harness::process::different::{restore, save};
-use quorate_harness::process::{Server, locate, run_to_end};
+use quorate_harness::process::{Server, locate, run_to_end, wait_until};
 use quorate_proto::etcdserverpb::RangeRequest;
 
 use super::slow_disk::until;
@@ -391,6 +392,53 @@ fn fifth_snapshot_waits_for_a_free_slot() -> Outcome {
         Ok(fifth.is_finished())
     })?;
     fifth.join().expect("the thread does not panic")
+}
+
+/// Runs a save behind slow downloads in all slots, which end once the save says that it waits and `duration` has passed.
+fn save_behind_slow_downloads(words: &[&str], duration: Duration) -> Outcome {
+    /// Each download takes one message of 32 KiB in this time, so none finishes within three minutes.
+    const PACE: Duration = Duration::from_millis(250);
+    let server = Server::start(&quorate())?;
+    let client = Client::open(&server.url())?;
+    for key in 0..40 {
+        client.put(&format!("{key}"), vec![key; 1_000_000])?;
+    }
+    let mut downloads = Vec::new();
+    for _ in 0..SNAPSHOTS_MAX {
+        let client = Client::open(&server.url())?;
+        downloads.push((client.snapshot()?, client));
+    }
+
+    let log = server.folder().join("save.log");
+    let mut save = Command::new(quorate().path);
+    save.args(words).arg(server.folder().join("queued.db")).args(["--endpoints", &server.url()]);
+    let mut save = save.stderr(std::fs::File::create(&log)?).spawn()?;
+    let started = Instant::now();
+    let says_it_waits =
+        || anyhow::Ok(std::fs::read_to_string(&log)?.matches("Waiting for a turn").count() == 1);
+    while started.elapsed() < duration || !says_it_waits()? {
+        let ended = wait_until(&mut save, PACE)?;
+        ensure!(ended.is_none(), "{ended:?}: {}", std::fs::read_to_string(&log)?);
+        for (stream, client) in &mut downloads {
+            client.runtime.block_on(stream.message())?.context("a download has ended")?;
+        }
+    }
+
+    drop(downloads);
+    let ended = wait_until(&mut save, COMMAND_DEADLINE)?;
+    ensure!(ended.is_some_and(|status| status.success()), "{}", std::fs::read_to_string(&log)?);
+    Ok(())
+}
+
+#[test]
+fn queued_save_says_that_it_waits() -> Outcome {
+    save_behind_slow_downloads(&["ctl", "snapshot", "save"], Duration::ZERO)
+}
+
+/// A member of this size may be silent for 110 s, and a queue that does not move adds 30 s.
+#[cfg_attr(long, test)]
+fn queued_save_outwaits_the_limit_for_a_hung_disk() -> Outcome {
+    save_behind_slow_downloads(&["snapshot", "save"], Duration::from_secs(155))
 }
 
 /// A stalled snapshot and a stalled range would otherwise keep all versions of the keys.

@@ -13,10 +13,11 @@
 //! The rounds outlast an election. A snapshot that no quorum has confirmed may be the last copy, so the save takes it
 //! with a warning. It never does so if a member has confirmed a higher revision: then the snapshot is known to be old.
 //!
-//! A download has no time limit while its bytes arrive.
+//! A download has no time limit while its bytes arrive, nor while it waits behind other downloads that go on.
 
 use std::cell::Cell;
 use std::fs::File;
+use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ use crate::storage::os_fs::open_read_only;
 use crate::tools::backup::location::LocalFile;
 use crate::tools::backup::saved_revision;
 use crate::tools::client::{
-    CALL_TIMEOUT, Credentials, Member, TransferFault, Unconfirmed, split_endpoints,
+    CALL_TIMEOUT, Credentials, Member, TransferEvent, TransferFault, Unconfirmed, split_endpoints,
 };
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
@@ -234,28 +235,43 @@ impl<'a> Search<'a> {
 impl Candidate<'_> {
     async fn transfer(&self, file: &mut Download<'_>) -> Result<(String, i64), TransferFault> {
         let received_bytes = Cell::new(0);
+        let has_progress = Cell::new(false);
         let mut shown = Progress::new("Received");
-        let mut progress = |bytes, total_bytes| {
-            received_bytes.set(bytes);
-            shown.report(bytes, total_bytes);
+        let mut progress = |event| {
+            has_progress.set(true);
+            match event {
+                TransferEvent::Queued => {
+                    // A closed stderr must not fail a backup.
+                    let _ = writeln!(
+                        io::stderr(),
+                        "Waiting for a turn at {}, which is sending other snapshots",
+                        self.endpoint
+                    );
+                }
+                TransferEvent::QueueMoved => {}
+                TransferEvent::Received { bytes, total_bytes } => {
+                    received_bytes.set(bytes);
+                    shown.report(bytes, total_bytes);
+                }
+            }
         };
         tokio::select! {
             biased;
             transferred = self.member.snapshot(file, &mut progress) => transferred,
-            reason = self.stall(&received_bytes) => Err(TransferFault::Member(reason)),
+            reason = self.stall(&received_bytes, &has_progress) => Err(TransferFault::Member(reason)),
         }
     }
 
     /// Returns once the download has stalled. Counts probes instead of time, because this process may pause too.
-    async fn stall(&self, received_bytes: &Cell<u64>) -> String {
+    async fn stall(&self, received_bytes: &Cell<u64>, has_progress: &Cell<bool>) -> String {
         let mut silent_probes = 0;
         let mut missed_probes = 0;
         loop {
             let before = received_bytes.get();
             sleep(PROBE_INTERVAL).await;
-            let responds = received_bytes.get() > before || self.member.responds().await;
+            let responds = has_progress.get() || self.member.responds().await;
             // On a slow link, the response to a probe waits behind the snapshot's bytes.
-            if received_bytes.get() > before {
+            if has_progress.take() {
                 silent_probes = 0;
                 missed_probes = 0;
                 continue;

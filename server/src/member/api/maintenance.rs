@@ -12,13 +12,14 @@ use quorate_proto::etcdserverpb::{
     StatusResponse, TlsStatus,
 };
 use tokio::sync::Semaphore;
-use tonic::Status;
+use tonic::metadata::MetadataMap;
+use tonic::{Response, Status};
 
 use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use super::request::Command;
-use super::snapshot::{SnapshotStream, Snapshots};
+use super::snapshot::{SNAPSHOT_QUEUE, SnapshotStream, Snapshots};
 use super::unavailable;
 use crate::config::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::logic::mvcc::Rows;
@@ -95,6 +96,21 @@ impl MaintenanceService {
                 .as_deref()
                 .map(|tls| tls_status(tls, handle.peers().connections_of_old_scheme())),
         }
+    }
+
+    pub(super) fn asks_for_snapshot_queue(metadata: &MetadataMap) -> bool {
+        metadata.contains_key(SNAPSHOT_QUEUE)
+    }
+
+    pub(super) fn report_snapshot_queue(
+        &self,
+        is_asked: bool,
+        mut response: Response<StatusResponse>,
+    ) -> Response<StatusResponse> {
+        if is_asked && let Some(steps) = self.snapshots.queue_progress() {
+            response.metadata_mut().insert(SNAPSHOT_QUEUE, steps.into());
+        }
+        response
     }
 
     /// Hashes the key space at `revision`, or the current one for 0.

@@ -62,6 +62,7 @@ pub(crate) mod watch;
 
 pub(crate) use access::audit::CallDetails;
 pub use local_client::KeyWatch;
+pub(crate) use snapshot::SNAPSHOT_QUEUE;
 
 // The paths of release 0.1.
 #[doc(hidden)]

@@ -4,7 +4,12 @@
 //! SHA-256 of the file. The file is produced in parts on threads for blocking work, and at most one part
 //! waits for the client meanwhile. A client that reads nothing for the time of a pin loses
 //! its snapshot.
+//!
+//! A request that waits for a slot gets no response until its turn, which may take as long as the slowest downloads.
+//! Its stream cannot say so, because etcd's clients take each message for a part of the file. So the client asks in the
+//! metadata of `Status`, under [`SNAPSHOT_QUEUE`].
 
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -44,6 +49,10 @@ const SLOT_POLL: Duration = Duration::from_millis(50);
 /// A snapshot may take one part in so many of the free memory, to find its length in the key index.
 const MEMORY_SHARE: usize = 8 * SNAPSHOTS_MAX;
 
+/// A key in the metadata of `Status`. A request with this key asks whether snapshots wait for a slot. If they do, the
+/// response has a decimal number, which changes whenever one of the snapshots ahead of them makes progress.
+pub(crate) const SNAPSHOT_QUEUE: &str = "quorate-snapshot-queue";
+
 pub(crate) type SnapshotStream = Judged<ReceiverStream<Result<SnapshotResponse, Status>>>;
 type Messages = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
@@ -55,6 +64,8 @@ pub(crate) struct Snapshots {
     capture: Semaphore,
     /// The pinned keys of each snapshot. A snapshot counts until its pin is dropped or expires.
     sent: Mutex<Vec<Weak<History>>>,
+    /// Counts the steps of measuring and the messages of all snapshots. It stands still if the disk hangs.
+    steps: Arc<AtomicU64>,
 }
 
 impl Snapshots {
@@ -63,7 +74,14 @@ impl Snapshots {
             queue: Semaphore::new(WAITING_MAX),
             capture: Semaphore::new(1),
             sent: Mutex::default(),
+            steps: Arc::default(),
         }
+    }
+
+    /// Returns the number for [`SNAPSHOT_QUEUE`], or `None` if no request waits for a slot.
+    pub(super) fn queue_progress(&self) -> Option<u64> {
+        let is_waiting = self.queue.available_permits() < WAITING_MAX && !self.has_free_slot();
+        is_waiting.then(|| self.steps.load(Relaxed))
     }
 
     /// Waits for a free slot, captures the state that this member has applied by then, and starts to send it.
@@ -94,9 +112,10 @@ impl Snapshots {
         let (messages, stream) = mpsc::channel(CHUNKS_WAITING_MAX);
         let request = ("Snapshot", SnapshotRequest {});
         let stream = Judged::new(ReceiverStream::new(stream), &context, caller, request, check);
+        let steps = Arc::clone(&self.steps);
         tokio::spawn(async move {
             let started = Instant::now();
-            match send(&context, capture, &messages).await {
+            match send(&context, capture, &messages, &steps).await {
                 Ok(()) => tracing::info!(revision, "sent a snapshot to a client"),
                 Err(status) => {
                     tracing::warn!(revision, reason = status.message(), "snapshot not sent");
@@ -128,7 +147,12 @@ impl Snapshots {
 }
 
 /// Sends the whole file and its digest.
-async fn send(context: &Context, capture: Capture, messages: &Messages) -> Result<(), Status> {
+async fn send(
+    context: &Context,
+    capture: Capture,
+    messages: &Messages,
+    steps: &AtomicU64,
+) -> Result<(), Status> {
     let refuse = |error| match error {
         BackupError::Read(ReadError::Rows(error)) if error.is_damage() => {
             corrupt(context, &error.to_string())
@@ -157,6 +181,7 @@ async fn send(context: &Context, capture: Capture, messages: &Messages) -> Resul
             (backup, measured)
         })
         .await?;
+        steps.fetch_add(1, Relaxed);
         if let Some(bytes) = measured.map_err(refuse)? {
             break bytes;
         }
@@ -180,6 +205,7 @@ async fn send(context: &Context, capture: Capture, messages: &Messages) -> Resul
             remaining_bytes -= blob.len() as u64;
             let message = messages.send(Ok(response(blob, remaining_bytes))).await;
             message.map_err(|_| cancelled())?;
+            steps.fetch_add(1, Relaxed);
         }
         if !has_more {
             let digest = Bytes::copy_from_slice(&backup.digest());
@@ -266,6 +292,7 @@ mod tests {
         let snapshots = Snapshots::new();
         let mut pinned: Vec<_> = (0..SNAPSHOTS_MAX).map(|_| view.history()).collect();
         snapshots.sent.lock().extend(pinned.iter().map(Arc::downgrade));
+        assert_eq!(snapshots.queue_progress(), None);
         let mut waiting: Vec<_> =
             (0..WAITING_MAX).map(|_| Box::pin(snapshots.wait_for_slot())).collect();
         assert!(waiting.iter_mut().all(|request| request.now_or_never().is_none()));
@@ -274,7 +301,9 @@ mod tests {
         // A cancelled request leaves the queue, also from its head.
         drop(waiting.remove(0));
         assert!(snapshots.wait_for_slot().now_or_never().is_none());
+        assert_eq!(snapshots.queue_progress(), Some(0));
         pinned.pop();
+        assert_eq!(snapshots.queue_progress(), None);
         assert!(waiting.remove(0).await.is_ok());
     }
 }

@@ -6,6 +6,7 @@
 //! by itself hides such a change.
 
 use std::cell::Cell;
+use std::convert::Infallible;
 use std::io::{self, BufWriter, Write};
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,16 +21,22 @@ use quorate_proto::etcdserverpb::{
 };
 use quorate_transport::Connector;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{Connection, Credentials, is_lost};
+use crate::member::api::SNAPSHOT_QUEUE;
 use crate::telemetry::status_reason;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a client asks about the member's queue while its request for a snapshot has no response.
+const QUEUE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The queue counts as moving for so many polls after the last progress of a download, which is 30 s. A member takes a
+/// slot away from a stopped download only after a minute, and each caller bears at least another minute of silence.
+const QUEUE_IDLE_POLLS_MAX: u32 = 15;
 /// As a key, the first key. As the end of a range, no end.
 const ZERO: Bytes = Bytes::from_static(b"\0");
 const COMPACTED: &str = "required revision has been compacted";
@@ -57,6 +64,36 @@ pub(crate) enum TransferFault {
     Member(String),
     #[error(transparent)]
     Write(#[from] io::Error),
+}
+
+/// A sign of life from the transfer of a snapshot. A caller gives up only if these have ceased.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TransferEvent {
+    /// The member sends as many snapshots as it can, so this one waits for its turn. Occurs at most once.
+    Queued,
+    /// The downloads ahead in the queue go on, or the turn has come.
+    QueueMoved,
+    Received {
+        bytes: u64,
+        total_bytes: u64,
+    },
+}
+
+/// Tells a queue that moves from one that a hung disk has stopped.
+#[derive(Default)]
+struct QueueMonitor {
+    /// The member's last number for [`SNAPSHOT_QUEUE`]. `None` until the member has reported a queue.
+    steps: Option<u64>,
+    /// The reports since that number has changed.
+    idle_polls: u32,
+}
+
+impl QueueMonitor {
+    fn observe(&mut self, steps: u64) -> Option<TransferEvent> {
+        let Some(before) = self.steps.replace(steps) else { return Some(TransferEvent::Queued) };
+        self.idle_polls = if steps == before { self.idle_polls.saturating_add(1) } else { 0 };
+        (self.idle_polls <= QUEUE_IDLE_POLLS_MAX).then_some(TransferEvent::QueueMoved)
+    }
 }
 
 /// A hash of the keys. Hashes are comparable only if both revisions are equal.
@@ -209,14 +246,23 @@ impl Member {
     }
 
     /// Writes a snapshot to `file`. Returns the server's version, and a time at which the snapshot had begun.
-    ///
-    /// `progress` takes the bytes received so far, and the size of the snapshot.
     pub(crate) async fn snapshot(
         &self,
         file: impl Write,
-        progress: &mut dyn FnMut(u64, u64),
+        progress: &mut dyn FnMut(TransferEvent),
     ) -> Result<(String, i64), TransferFault> {
-        let response = self.connection.maintenance().snapshot(SnapshotRequest {}).await;
+        // The token may expire while the request waits for its turn.
+        let request = async || self.connection.maintenance().snapshot(SnapshotRequest {}).await;
+        let mut queue = QueueMonitor::default();
+        let response = tokio::select! {
+            biased;
+            response = self.with_login(request) => response,
+            never = self.monitor_queue(&mut queue, progress) => match never {},
+        };
+        if queue.steps.is_some() {
+            progress(TransferEvent::QueueMoved);
+        }
+
         let response = response.map_err(|status| TransferFault::Member(self.explain(&status)))?;
         let mut messages = response.into_inner();
         let lost = |status: Status| TransferFault::Member(status.message().to_owned());
@@ -228,10 +274,36 @@ impl Member {
             file.write_all(&message.blob)?;
             bytes += message.blob.len() as u64;
             version = message.version;
-            progress(bytes, bytes.saturating_add(message.remaining_bytes));
+            let total_bytes = bytes.saturating_add(message.remaining_bytes);
+            progress(TransferEvent::Received { bytes, total_bytes });
         }
         file.flush()?;
         Ok((version, first.unwrap_or_else(now_ms)))
+    }
+
+    /// Reports whether snapshots wait at the member. etcd has no queue, and Quorate up to release 0.7 reports none.
+    async fn monitor_queue(
+        &self,
+        queue: &mut QueueMonitor,
+        progress: &mut dyn FnMut(TransferEvent),
+    ) -> Infallible {
+        let ask = async || {
+            let mut request = Request::new(StatusRequest {});
+            request.metadata_mut().insert(SNAPSHOT_QUEUE, MetadataValue::from_static("true"));
+            self.connection.maintenance().status(request).await
+        };
+        loop {
+            sleep(QUEUE_POLL_INTERVAL).await;
+            // A failed request is no sign of life, so the caller's limit on silence ends the wait.
+            let Ok(Ok(response)) = timeout(CALL_TIMEOUT, self.with_login(&ask)).await else {
+                continue;
+            };
+            let value = response.metadata().get(SNAPSHOT_QUEUE);
+            let steps = value.and_then(|value| value.to_str().ok()?.parse().ok());
+            if let Some(event) = steps.and_then(|steps| queue.observe(steps)) {
+                progress(event);
+            }
+        }
     }
 
     async fn call<T>(
@@ -331,6 +403,17 @@ mod tests {
         let login = Login { files, demands_tls: false, user: None, password: None, token: None };
         let member = Member::connect(&endpoint, &Credentials::new(login), |it| it).await.unwrap();
         (listener, member)
+    }
+
+    #[test]
+    fn queue_is_a_sign_of_life_only_while_it_moves() {
+        let mut queue = QueueMonitor::default();
+        assert_eq!(queue.observe(7), Some(TransferEvent::Queued));
+        for _ in 0..QUEUE_IDLE_POLLS_MAX {
+            assert_eq!(queue.observe(7), Some(TransferEvent::QueueMoved));
+        }
+        assert_eq!(queue.observe(7), None);
+        assert_eq!(queue.observe(8), Some(TransferEvent::QueueMoved));
     }
 
     #[tokio::test]

@@ -21,7 +21,7 @@ pub(crate) use failover::{
     CallError, CallFault, DialOptions, FailoverClient, RETRY_INTERVAL, UNLIMITED,
 };
 pub(crate) use member::{
-    CALL_TIMEOUT, HashReply, KeysHash, Member, TransferFault, Unconfirmed, Watch,
+    CALL_TIMEOUT, HashReply, KeysHash, Member, TransferEvent, TransferFault, Unconfirmed, Watch,
 };
 
 /// Returns the entries of a list like that of `--endpoints`.

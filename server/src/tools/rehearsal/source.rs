@@ -14,7 +14,7 @@ use super::{POLL_INTERVAL, Plan, Stop};
 use crate::storage::etcd::FollowError;
 use crate::storage::wal::Metadata;
 use crate::text::size;
-use crate::tools::client::{CALL_TIMEOUT, HashReply, Member, TransferFault};
+use crate::tools::client::{CALL_TIMEOUT, HashReply, Member, TransferEvent, TransferFault};
 
 const VERSIONS: [&str; 3] = ["3.5.", "3.6.", "3.7."];
 /// The longest wait for a hash, or for the next part of a snapshot. A defragmentation delays both.
@@ -136,8 +136,10 @@ impl<'a> Source<'a> {
         let path = dir.path().join("snapshot.db");
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
         let file = file.map_err(Stop::scratch(&path))?;
-        let mut progress = |bytes, total_bytes| {
+        let mut progress = |event| {
             self.heard_at.set(Instant::now());
+            // etcd has no queue for snapshots.
+            let TransferEvent::Received { bytes, total_bytes } = event else { return };
             (self.plan.show_progress)(&format!(
                 "Received {} of {}",
                 size(bytes),

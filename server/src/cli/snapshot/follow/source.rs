@@ -1,5 +1,6 @@
 //! The archiver's requests to a member: the snapshot that opens a session, checks, and the watch.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::tools::backup::archive::{
 };
 use crate::tools::backup::archiver::{Check, Event, Failure, PAUSE_MS_MAX, Part};
 use crate::tools::backup::location::LocalFile;
-use crate::tools::client::{CALL_TIMEOUT, Credentials, Member, Watch};
+use crate::tools::client::{CALL_TIMEOUT, Credentials, Member, TransferEvent, Watch};
 
 /// A member reads all rows before it sends the first byte of a snapshot.
 const SILENCE_MAX: Duration = Duration::from_secs(10 * 60);
@@ -87,10 +88,16 @@ impl Source {
         check: Check,
     ) -> Result<(Arc<Snapshot>, i64), String> {
         let file = File::create(local.path()).map_err(|error| error.to_string())?;
-        let mut progress = |_, _| {};
+        let has_progress = Cell::new(false);
+        let mut progress = |event| {
+            has_progress.set(true);
+            if event == TransferEvent::Queued {
+                tracing::info!(endpoint = %self.endpoint, "waiting for a turn, because the member is sending other snapshots");
+            }
+        };
         let (_, time_ms) = tokio::select! {
             snapshot = self.member.snapshot(&file, &mut progress) => snapshot.map_err(|error| error.to_string())?,
-            () = stalled(&file) => return Err(format!("the member sent nothing for {SILENCE_MAX:?}")),
+            () = stalled(&has_progress) => return Err(format!("the member sent nothing for {SILENCE_MAX:?}")),
         };
         let snapshot =
             Snapshot::open(local, "the snapshot").await.map_err(|error| error.to_string())?;
@@ -206,13 +213,11 @@ fn cannot_follow(endpoint: &str, reason: &str) -> String {
     format!("cannot follow {endpoint}: {reason}; {remedy}")
 }
 
-/// Returns once a file has stopped growing. A member whose disk hangs still answers pings.
-async fn stalled(file: &File) {
-    let bytes = || file.metadata().map_or(0, |file| file.len());
+/// Returns once a download has stopped making progress. A member whose disk hangs still answers pings.
+async fn stalled(has_progress: &Cell<bool>) {
     loop {
-        let before = bytes();
         sleep(SILENCE_MAX).await;
-        if bytes() == before {
+        if !has_progress.take() {
             return;
         }
     }
