@@ -366,3 +366,178 @@ fn snapshot_from_before_the_deletion_serves() -> Outcome {
         Ok(())
     })
 }
+
+/// Plays a script, and returns the flag that names its last snapshot.
+///
+/// Each word is `KEY=VALUE`, `-PREFIX` for one delete of a prefix, `save` or `compact`.
+fn play(server: &Server, script: &str) -> Result<String> {
+    let client = Login::anonymous(&server.url())?;
+    let file = server.folder().join("played.db").display().to_string();
+    for word in script.split_whitespace() {
+        if let Some((key, value)) = word.split_once('=') {
+            put(&client, key.as_bytes(), value, 0)?;
+        } else if let Some(prefix) = word.strip_prefix('-') {
+            delete_prefix(&client, prefix.as_bytes())?;
+        } else if word == "save" {
+            ctl(server.address(), format!("snapshot save {file}"), 0)?;
+        } else {
+            ensure!(word == "compact", "unknown word {word}");
+            let revision = put(&client, b"z", "", 0)?;
+            Client::open(&server.url())?.compact(revision, true)?;
+            delete_prefix(&client, b"z")?;
+        }
+    }
+    Ok(format!("--source={file}"))
+}
+
+/// Checks the keys after an undelete of `p/` from the script's snapshot, and that a repeated command writes nothing.
+fn undeletes(script: &str, flags: &str, texts: &[&str], keys: &str) -> Outcome {
+    let check = |server: &mut Server| {
+        let line = format!("undelete --yes --prefix p/ {}{flags}", play(server, script)?);
+        expect(server, &line, 0, texts)?;
+        expect(server, &line, 0, &[": 0 restored"])?;
+        let found = stored(server)?;
+        ensure!(found == keys, "{found}");
+        Ok(())
+    };
+    on_both(&[], check).with_context(|| format!("{script}{flags}"))
+}
+
+#[test]
+fn old_snapshot_gives_newest_values_and_later_keys() -> Outcome {
+    let script = "p/a=old save p/a=new p/b=1 -p/";
+    undeletes(script, "", &["Keys of revision 4: 2 restored"], "p/a=new p/b=1")?;
+    undeletes(script, " --since=3", &[], "p/a=new p/b=1")?;
+    undeletes(script, " --since-revision=4", &[], "p/a=new")?;
+    undeletes("p/a=1 save -p/a p/a=2 -p/a p/a=3 -p/a", "", &[], "p/a=3")?;
+    undeletes("q=1 save p/a=1 -p/", "", &[], "p/a=1 q=1")
+}
+
+#[test]
+fn old_snapshot_brings_back_all_its_keys_but_only_the_latest_deletion_of_others() -> Outcome {
+    let script = "p/a=1 p/b=1 save p/a=2 p/temporary=1 -p/temporary -p/a p/b=2 p/c=1 -p/";
+    undeletes(script, "", &["Deleted at other times, and still gone: 1 key"], "p/a=2 p/b=2 p/c=1")
+}
+
+#[test]
+fn snapshot_amid_a_loop_of_deletes_gives_the_whole_loop() -> Outcome {
+    undeletes("p/a=1 p/b=1 p/c=1 -p/a save -p/b -p/c", "", &[], "p/a=1 p/b=1 p/c=1")
+}
+
+#[test]
+fn deletion_within_snapshot_comes_back_beside_a_later_one() -> Outcome {
+    let script = "p/a=1 p/b=1 -p/ save p/a=2 p/c=1 -p/";
+    undeletes(script, "", &[], "p/a=2 p/b=1 p/c=1")?;
+    undeletes(script, " --revision=4", &[], "p/a=1 p/b=1")
+}
+
+#[test]
+fn compacted_period_after_snapshot_is_named() -> Outcome {
+    let gap = ["No source has the revisions 3 to 6."];
+    for flags in ["", " --since=3"] {
+        undeletes("p/a=old save p/a=new p/b=1 -p/ compact", flags, &gap, "p/a=old")?;
+        undeletes(
+            "p/a=old save p/a=new p/b=1 p/b=2 compact p/c=1 -p/",
+            flags,
+            &gap,
+            "p/a=new p/b=2 p/c=1",
+        )?;
+    }
+    on_both(&[], |server| {
+        let source = play(server, "q=1 save p/a=1 -p/ compact")?;
+        expect(
+            server,
+            &format!("undelete p/a {source}"),
+            1,
+            &["no source has the revisions 3 to 5"],
+        )
+    })
+}
+
+#[test]
+fn advised_revision_keeps_the_plan_from_a_snapshot() -> Outcome {
+    on_both(&[], |server| {
+        let line =
+            format!("undelete --prefix p/ {}", play(server, "p/a=old save p/a=new p/b=1 -p/")?);
+        expect(server, &line, 0, &["use --revision 5."])?;
+        play(server, "p/a=later p/c=1 -p/")?;
+        expect(server, &format!("{line} --revision=5 --yes"), 0, &[])?;
+        ensure!(stored(server)? == "p/a=new p/b=1");
+        Ok(())
+    })
+}
+
+#[test]
+fn snapshot_of_another_cluster_is_refused() -> Outcome {
+    let other = Server::start(&quorate())?;
+    let source = play(&other, "p/a=1 p/b=1 q=1 save")?;
+    for (script, difference) in [
+        ("p/a=1 p/b=2 q=1 -p/", "the key p/b differs at revision 4"),
+        ("p/a=1 q=1 q=1 -p/", "the key p/b differs at revision 4"),
+        ("p/a=1 p/b=1 p/c=1 -p/", "the key p/c differs at revision 4"),
+        ("p/a=1 -p/", "the cluster is only at 3"),
+    ] {
+        on_both(&[], |server| {
+            play(server, script)?;
+            for flags in ["", " --since=1"] {
+                let line = format!("undelete --yes --prefix p/ {source}{flags}");
+                expect(server, &line, 1, &[difference, "ctl revert", "nothing was written"])?;
+            }
+            ensure!(!stored(server)?.contains("p/"));
+            expect(server, &format!("revert --yes --prefix=p/ {source}"), 0, &["2 reverted"])
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn revert_writes_the_revision_of_its_snapshot() -> Outcome {
+    on_both(&[], |server| {
+        let source = play(server, "p/a=old save p/a=new p/b=1 -p/")?;
+        expect(server, &format!("revert --yes --prefix=p/ {source}"), 0, &["1 reverted"])?;
+        ensure!(stored(server)? == "p/a=old");
+        Ok(())
+    })
+}
+
+#[test]
+fn old_snapshot_gives_a_namespace_as_it_was_before_its_teardown() -> Outcome {
+    on_both(&[], |server| {
+        let client = Client::open(&server.url())?;
+        let [namespace, updated, created] = [
+            "/registry/namespaces/n",
+            "/registry/configmaps/n/updated",
+            "/registry/secrets/n/created",
+        ];
+        put_object(&client, "/registry/namespaces/default", json!({}))?;
+        put_object(&client, namespace, json!({}))?;
+        put_object(&client, updated, json!({}))?;
+        let source = play(server, "save")?;
+        put_object(&client, updated, json!({"labels": {"changed": "by its user"}}))?;
+        put_object(&client, created, json!({}))?;
+        let before = stored(server)?;
+
+        put_object(&client, namespace, terminating())?;
+        put_object(&client, updated, json!({"labels": {"changed": "by the teardown"}}))?;
+        client.delete(updated)?;
+        put_object(&client, updated, json!({"labels": {"created": "during the teardown"}}))?;
+        [updated, created, namespace].iter().try_for_each(|key| client.delete(key))?;
+        expect(server, &format!("undelete --yes --namespace=n {source}"), 0, &["3 restored"])?;
+        ensure!(stored(server)? == before);
+        Ok(())
+    })
+}
+
+#[test]
+fn stopped_archive_gives_newest_values_after_a_compaction() -> Outcome {
+    let it = Fixture::start(&quorate())?;
+    let archiver = it.followed()?;
+    it.put("p/a", "old")?;
+    it.put_archived("p/b")?;
+    archiver.stop()?;
+    play(&it.server, "p/a=new p/b=2 compact p/c=1 -p/")?;
+    let line = format!("undelete --yes --prefix p/ --source={}", it.archive);
+    expect(&it.server, &line, 0, &["No source has the revisions", "3 restored"])?;
+    ensure!(stored(&it.server)?.contains("p/a=new p/b=2 p/c=1"));
+    Ok(())
+}

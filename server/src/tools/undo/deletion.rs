@@ -92,6 +92,8 @@ pub(super) struct Deletion {
     pub(super) is_cut_off: bool,
     /// Whether all its deletes are routine.
     pub(super) is_routine: bool,
+    /// Whether the source has none of the deletes, so that they were inferred from the keys that the cluster lacks.
+    pub(super) is_inferred: bool,
     /// Whether no later delete can join.
     is_closed: bool,
     /// The UIDs of the deleted Kubernetes objects that are not back yet. Later deletes of their dependents join this
@@ -107,7 +109,7 @@ impl Deletion {
     /// Returns the deletion of keys that vanished after the last revision of a source.
     pub(super) fn after(revision: i64, keys: BTreeSet<Bytes>) -> Self {
         let moment = Moment { revision: revision + 1, time_ms: None };
-        Self { first: moment, last: moment, keys, ..Self::default() }
+        Self { first: moment, last: moment, keys, is_inferred: true, ..Self::default() }
     }
 
     fn add(&mut self, deleted: &[(Bytes, Mark)]) {

@@ -4,8 +4,11 @@
 //! older than the mistake, and an archive may lag. Then the guess is the set of keys that the source has at its end and
 //! that the cluster no longer has. A key that was created again meanwhile also counts as deleted. Otherwise a command
 //! that is repeated after an undo would find nothing there, and bring back an older deletion instead.
+//!
+//! A backup knows nothing of the keys that were created after its end. So if the cluster's history has a deletion that
+//! reaches beyond the backup, that deletion is a second guess, and the command undoes both.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
@@ -20,6 +23,9 @@ use crate::logic::mvcc::stored::KeyValue;
 use crate::text::{self, counted};
 use crate::tools::backup::archive::{Event, time_text};
 
+const ENCRYPTED_NAMESPACE: &str = "the API server encrypts namespaces, so the start of the deletion is invisible; find it \
+    with `quorate snapshot history`, and give it with --since-revision";
+
 pub(super) struct Guess {
     pub(super) deletion: Deletion,
     /// Sentences about the source and the deletion.
@@ -30,26 +36,104 @@ pub(super) struct Guess {
 
 /// The result of searching one source.
 enum Search {
-    Found {
-        deletion: Box<Deletion>,
-        notes: Vec<String>,
-    },
+    Found(Box<Found>),
     /// `is_cut_off` is set if a deletion was under way at `oldest`.
     Nothing {
         oldest: i64,
         is_cut_off: bool,
     },
+    /// The source has a deletion, but its start is invisible.
+    EncryptedNamespace,
 }
 
-/// Guesses the deletion, and adds the old versions of its keys to `facts`. `sources` has the newest source first.
+struct Found {
+    deletion: Deletion,
+    /// Sentences about the deletion.
+    notes: Vec<String>,
+    /// As [`Track::earlier`].
+    earlier: VecDeque<(Moment, usize)>,
+}
+
+/// Guesses one or two deletions, and adds the old versions of their keys to `facts`. `sources` has the newest source
+/// first.
 ///
 /// # Errors
-/// [`UndoError::Refused`] if no source has such a deletion.
+/// [`UndoError::Refused`] if neither a source nor the cluster has such a deletion.
 pub(super) async fn guess(
     cluster: Cluster<'_>,
     sources: &[Source<'_>],
     selection: &Selection,
     request: &UndeleteRequest,
+    facts: &mut Facts,
+) -> Result<Vec<Guess>, UndoError> {
+    // Only an archive has times, so a time cannot choose a deletion in the cluster's history.
+    let is_continued =
+        |backup: &&Source<'_>| backup.is_continued_by(cluster) && request.choice.time_ms.is_none();
+    let Some(backup) = sources.first().filter(is_continued) else {
+        return Ok(vec![
+            guess_in_sources(cluster, sources, selection, request, None, facts).await?,
+        ]);
+    };
+
+    // Search the cluster's history. After a gap, search it alone, because a gap does not show which deletes belong together.
+    let end = backup.last_revision();
+    let oldest = cluster.oldest_revision().await?;
+    let has_gap = oldest > end;
+    let own = Source::Cluster(cluster);
+    let parts = [backup, &own];
+    let history = History(if has_gap { &parts[1..] } else { &parts[..] });
+    let mut later = None;
+    // An archive without a gap is the matter of `search_beyond`.
+    if (has_gap || matches!(backup, Source::Snapshot(_)))
+        && let Search::Found(found) = search(cluster, history, selection, request).await?
+    {
+        later = Some(*found).filter(|found| found.deletion.last.revision > end);
+    }
+
+    // Search the backup, and decide whether the later deletion counts too.
+    let later_first = later.as_ref().map(|found| found.deletion.first.revision);
+    let saved = guess_in_sources(cluster, sources, selection, request, later_first, facts).await;
+    let (saved, later) = match (saved, later) {
+        (Ok(saved), Some(Found { deletion, .. })) if adds_to(&deletion, &saved.deletion) => {
+            let note = format!(
+                "The plan also has all keys of the cluster's deletion that began at {}.",
+                when(deletion.first)
+            );
+            (Some(saved), Guess { deletion, notes: vec![note], is_cut_off: false })
+        }
+        (Ok(saved), _) => return Ok(vec![saved]),
+        (Err(UndoError::Refused(_)), Some(Found { deletion, mut notes, earlier })) => {
+            notes.extend(earlier.into_iter().map(describe_earlier));
+            let is_cut_off = has_gap
+                && request.choice.since_revision.is_none()
+                && follows_compacted_delete(cluster, selection, &request.root, &deletion).await?;
+            (None, Guess { deletion, notes, is_cut_off })
+        }
+        (Err(UndoError::Refused(reason)), None) if has_gap => {
+            let gap = format!("no source has the revisions {} to {oldest}", end + 1);
+            return Err(UndoError::Refused(format!("{reason}; {gap}")));
+        }
+        (Err(error), _) => return Err(error),
+    };
+    let source = history.source_of(later.deletion.first.revision - 1);
+    read_old_versions(cluster, source, selection, &later.deletion, facts).await?;
+    Ok(saved.into_iter().chain([later]).collect())
+}
+
+/// Whether the cluster's latest deletion belongs into a plan that has the backup's guess. A routine deletion, such as
+/// the expiry of a lease, does so only if it has also taken one of the guessed keys.
+fn adds_to(later: &Deletion, saved: &Deletion) -> bool {
+    !later.is_routine || !later.keys.is_disjoint(&saved.keys)
+}
+
+/// Guesses the deletion in the first source that has one. The notes offer no earlier deletion that began at or after
+/// `later_first`, because the caller adds that deletion to the plan.
+async fn guess_in_sources(
+    cluster: Cluster<'_>,
+    sources: &[Source<'_>],
+    selection: &Selection,
+    request: &UndeleteRequest,
+    later_first: Option<i64>,
     facts: &mut Facts,
 ) -> Result<Guess, UndoError> {
     let own = Source::Cluster(cluster);
@@ -72,7 +156,10 @@ pub(super) async fn guess(
             history = History(&parts);
         }
         match found {
-            Search::Found { deletion, mut notes } => {
+            Search::Found(found) => {
+                let Found { deletion, mut notes, mut earlier } = *found;
+                earlier.retain(|(first, _)| later_first.is_none_or(|later| first.revision < later));
+                notes.extend(earlier.into_iter().map(describe_earlier));
                 notes.extend(history.last().notes(cluster));
                 let source = history.source_of(deletion.first.revision - 1);
                 read_old_versions(cluster, source, selection, &deletion, facts).await?;
@@ -81,7 +168,10 @@ pub(super) async fn guess(
                 let is_cut_off = is_guessed_alone
                     && follows_compacted_delete(cluster, selection, &request.root, &deletion)
                         .await?;
-                return Ok(Guess { deletion: *deletion, notes, is_cut_off });
+                return Ok(Guess { deletion, notes, is_cut_off });
+            }
+            Search::EncryptedNamespace => {
+                return Err(UndoError::Refused(ENCRYPTED_NAMESPACE.to_owned()));
             }
             Search::Nothing { oldest, is_cut_off: true } => {
                 reason = format!(
@@ -159,7 +249,11 @@ async fn search_beyond(
         return Ok(None);
     }
     let own = search(cluster, joined, selection, request).await?;
-    let Search::Found { deletion, .. } = &own else { return Ok(None) };
+    let deletion = match &own {
+        Search::Found(found) => &found.deletion,
+        Search::Nothing { .. } => return Ok(None),
+        Search::EncryptedNamespace => return Ok(Some(own)),
+    };
     let is_relevant = !deletion.is_routine || matches!(archived, Search::Nothing { .. });
     let is_later = deletion.last.revision > end;
     Ok((is_relevant && is_later).then_some(own))
@@ -192,28 +286,25 @@ async fn search(
         let keys = vanished(cluster, selection, root, &finder).await?;
         let is_deliberate = keys.iter().any(|key| !finder.live[key].is_routine);
         if is_deliberate || (latest.is_none() && !keys.is_empty()) {
-            let mut notes = vec![format!(
-                "The source ends with revision {end}, before the deletion. The plan has all keys that were deleted \
-                 since, with their values of that revision."
+            let notes = vec![format!(
+                "The source ends with revision {end}, before the deletion. The plan has all its keys that were deleted \
+                 since, with their newest known values."
             )];
             if let Some(latest) = latest.filter(|it| !it.is_cut_off) {
                 earlier.push_front((latest.first, latest.keys.len()));
             }
-            notes.extend(earlier.into_iter().map(describe_earlier));
-            return Ok(Search::Found { deletion: Box::new(Deletion::after(end, keys)), notes });
+            let deletion = Deletion::after(end, keys);
+            return Ok(Search::Found(Box::new(Found { deletion, notes, earlier })));
         }
     }
 
     match latest {
-        Some(_) if finder.has_encrypted_namespace && choice.since_revision.is_none() => Err(UndoError::Refused(
-            "the API server encrypts namespaces, so the start of the deletion is invisible; find it with `quorate \
-             snapshot history`, and give it with --since-revision"
-                .to_owned(),
-        )),
+        Some(_) if finder.has_encrypted_namespace && choice.since_revision.is_none() => {
+            Ok(Search::EncryptedNamespace)
+        }
         Some(deletion) if !deletion.is_cut_off && deletion.first.revision > oldest => {
-            let mut notes = describe(&deletion, oldest);
-            notes.extend(earlier.into_iter().map(describe_earlier));
-            Ok(Search::Found { deletion: Box::new(deletion), notes })
+            let notes = describe(&deletion, oldest);
+            Ok(Search::Found(Box::new(Found { deletion, notes, earlier })))
         }
         other => Ok(Search::Nothing { oldest, is_cut_off: other.is_some() }),
     }
@@ -320,7 +411,7 @@ async fn read_old_versions(
         for (key, version) in dependents(source, root, &facts.wanted, revision).await? {
             if !Object::read(root, &key, &version.value).is_some_and(|it| it.is_encrypted()) {
                 facts.wanted.insert(key, version);
-            } else if get(cluster.client, &key).await?.is_none() {
+            } else if !facts.suspects.contains(&key) && get(cluster.client, &key).await?.is_none() {
                 facts.suspects.push(key);
             }
         }

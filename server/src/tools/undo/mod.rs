@@ -43,6 +43,7 @@
 //! ```text
 //! undelete, revert   the two commands, from a selection to a plan
 //! window, guess      choose the deletions for an undelete: by the user's bounds, or by pauses
+//! continuation       checks that a snapshot is of this cluster, and finds newer versions than a backup has
 //! survey             counts the keys that are still missing
 //! references         finds the owner references that the garbage collector has removed
 //! replacement        checks the Kubernetes objects that a revert changes
@@ -65,6 +66,7 @@ mod accident;
 mod advice;
 mod bursts;
 mod cluster;
+mod continuation;
 mod controllers;
 mod deletion;
 mod facts;

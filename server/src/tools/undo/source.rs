@@ -44,6 +44,12 @@ impl Source<'_> {
         }
     }
 
+    /// Whether this is a backup whose history the cluster continues. A snapshot has no cluster ID, and is taken for one
+    /// of this cluster once it has passed [`check_snapshot`](super::continuation::check_snapshot).
+    pub(super) fn is_continued_by(&self, cluster: Cluster<'_>) -> bool {
+        !matches!(self, Self::Cluster(_)) && self.cluster_id().is_none_or(|id| id == cluster.id)
+    }
+
     /// Returns the facts about the source that the user should know before writing to `target`.
     pub(super) fn notes(&self, target: Cluster<'_>) -> Vec<String> {
         let mut notes = match self {

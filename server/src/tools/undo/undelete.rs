@@ -15,7 +15,8 @@ use super::advice::{self, Advice, KEYS_MAX, Refusal};
 use super::cluster::if_permitted;
 use super::controllers::{Written, stale_collector};
 use super::deletion::Choice;
-use super::history::History;
+use super::guess::Guess;
+use super::history::{Coverage, History};
 use super::kubernetes::{Details, Object, order, routine};
 use super::ledger::{Loss, LossSet};
 use super::plan::{Facts, Obstacle, Plan, plan};
@@ -23,7 +24,9 @@ use super::references::{self, MissingReference};
 use super::source::Source;
 use super::survey::{Survey, unretained_volumes};
 use super::window::{self, Window};
-use super::{Backup, Cluster, Selection, UndoError, accident, facts, guess, remember};
+use super::{
+    Backup, Cluster, Selection, UndoError, accident, continuation, facts, guess, remember,
+};
 use crate::text::{self, counted};
 use crate::tools::backup::archive::Reader;
 use crate::tools::client::FailoverClient;
@@ -89,7 +92,7 @@ struct Chosen<'a> {
 /// Plans an undelete, and writes nothing. The caller must not write the plan if the result has a refusal.
 ///
 /// # Errors
-/// [`UndoError::Refused`] if the source has no such deletion.
+/// [`UndoError::Refused`] if the source has no such deletion, or is a snapshot of another cluster.
 pub(crate) async fn plan_undelete(
     client: &FailoverClient,
     request: &UndeleteRequest,
@@ -99,7 +102,11 @@ pub(crate) async fn plan_undelete(
     let cluster = Cluster::open(client, &probe_key).await?;
     let reader = match &request.backup {
         Some(Backup::Archive(archive, _)) => Some(Reader::list(archive).await?),
-        _ => None,
+        Some(Backup::Snapshot(snapshot)) => {
+            continuation::check_snapshot(cluster, snapshot, &request.selection).await?;
+            None
+        }
+        None => None,
     };
     let sources = window::sources(cluster, request.backup.as_ref(), reader.as_ref()).await?;
     let chosen = match request.window {
@@ -250,24 +257,8 @@ async fn choose_window<'a>(
         )));
     }
 
-    for gap in coverage.gaps.iter().filter(|gap| *gap.end() >= since) {
-        notes.push(format!(
-            "No source has the revisions {} to {}. The plan lacks their writes, and so each key that existed only then.",
-            gap.start(),
-            gap.end()
-        ));
-    }
-    if survey
-        .ledger
-        .iter(&accident)
-        .filter_map(|it| it.object.as_deref())
-        .any(routine::may_hide_finalizers)
-    {
-        notes.push(format!(
-            "An encrypted update may be the start of a deletion. So encrypted objects, except for Secrets and \
-             ConfigMaps, lack their updates since revision {since}."
-        ));
-    }
+    notes.extend(gap_notes(coverage, since));
+    notes.extend(encryption_note(survey.ledger.iter(&accident), since));
     let wanted = history.versions(&versions(&survey, accident.clone())).await?;
     Ok(Chosen {
         facts: Facts { root: root.clone(), wanted, ..Facts::default() },
@@ -280,7 +271,7 @@ async fn choose_window<'a>(
     })
 }
 
-/// Chooses the keys without `--since`: guesses one deletion for each part of the selection.
+/// Chooses the keys without `--since`: guesses the deletion for each part of the selection.
 async fn choose_deletion<'a>(
     cluster: Cluster<'a>,
     sources: Vec<Source<'a>>,
@@ -290,7 +281,7 @@ async fn choose_deletion<'a>(
     let mut facts = Facts { root: root.clone(), ..Facts::default() };
     let mut guesses = Vec::new();
     for part in selection.parts() {
-        guesses.push(guess::guess(cluster, &sources, &part, request, &mut facts).await?);
+        guesses.extend(guess::guess(cluster, &sources, &part, request, &mut facts).await?);
     }
     let first_revision = guesses.iter().map(|it| it.deletion.first.revision).min().unwrap_or(0);
     let bounds = guesses.iter().map(|it| {
@@ -308,7 +299,7 @@ async fn choose_deletion<'a>(
     let ledger = &survey.ledger;
     let mut consequences = LossSet::new();
     let mut accident = LossSet::new();
-    for guess::Guess { deletion, .. } in &guesses {
+    for Guess { deletion, .. } in &guesses {
         consequences.extend(accident::of_guess(ledger, selection, deletion));
         accident.extend(match choice.since_revision {
             Some(since) => accident::within(
@@ -335,14 +326,75 @@ async fn choose_deletion<'a>(
     {
         facts.wanted.extend(history.versions(&versions(&survey, consequences)).await?);
     }
-    Ok(Chosen {
+    let mut chosen = Chosen {
         facts,
         survey,
         accident,
         first_revision,
         last_revision,
         is_cut_off: guesses.iter().any(|guess| guess.is_cut_off),
-        notes: guesses.into_iter().flat_map(|guess| guess.notes).collect(),
+        notes: guesses.iter().flat_map(|guess| guess.notes.clone()).collect(),
+    };
+    if let [.., backup, Source::Cluster(_)] = sources[..] {
+        chosen.take_newest_versions(history, backup.last_revision(), &guesses, choice).await?;
+    }
+    Ok(chosen)
+}
+
+impl Chosen<'_> {
+    /// Gives each key that was lost after the revision `backup_end` its newest version in the history. The backup may
+    /// have only an older one.
+    async fn take_newest_versions(
+        &mut self,
+        history: History<'_, '_>,
+        backup_end: i64,
+        guesses: &[Guess],
+        choice: &Choice,
+    ) -> Result<(), UndoError> {
+        let ledger = &self.survey.ledger;
+        let wanted = &mut self.facts.wanted;
+        let last = guesses.iter().map(|guess| guess.deletion.last.revision).max().unwrap_or(0);
+        let mut losses = continuation::losses_to_undo(ledger, wanted, choice, last);
+        losses.retain(|_, loss| loss.began.revision > backup_end);
+        let differing = losses
+            .values()
+            .filter(|loss| loss.mod_revision != wanted[&loss.key].numbers.mod_revision);
+        let differing = differing.map(|loss| (loss.key.clone(), loss.mod_revision)).collect();
+        wanted.extend(history.versions(&differing).await?);
+
+        self.notes.extend(gap_notes(&ledger.coverage, self.first_revision));
+        self.notes.extend(encryption_note(losses.values().copied(), self.first_revision));
+
+        // An inferred deletion is dated just after the backup. The history shows when it has really begun.
+        let began = |Guess { deletion, .. }: &Guess| {
+            let known = deletion.keys.iter().filter_map(|key| losses.get(key));
+            let earliest = known.map(|loss| loss.began.revision).min();
+            earliest.filter(|_| deletion.is_inferred).unwrap_or(deletion.first.revision)
+        };
+        self.first_revision = guesses.iter().map(began).min().unwrap_or(self.first_revision);
+        self.last_revision = self.last_revision.max(self.first_revision);
+        Ok(())
+    }
+}
+
+/// Names the periods from the revision `since` on that no source shows.
+fn gap_notes(coverage: &Coverage, since: i64) -> impl Iterator<Item = String> {
+    coverage.gaps.iter().filter(move |gap| *gap.end() >= since).map(|gap| {
+        format!(
+            "No source has the revisions {} to {}. The plan lacks their writes, and so each key that existed only then.",
+            gap.start(),
+            gap.end()
+        )
+    })
+}
+
+/// Returns a warning if the ledger may have ignored updates of these lost objects from the revision `since` on.
+fn encryption_note<'a>(losses: impl Iterator<Item = &'a Loss>, since: i64) -> Option<String> {
+    losses.filter_map(|loss| loss.object.as_deref()).any(routine::may_hide_finalizers).then(|| {
+        format!(
+            "An encrypted update may be the start of a deletion. So encrypted objects, except for Secrets and \
+             ConfigMaps, lack their updates since revision {since}."
+        )
     })
 }
 

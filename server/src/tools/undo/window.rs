@@ -117,12 +117,8 @@ pub(super) fn chain<'a>(
     }
     chain.reverse();
     // Append the cluster, so that deletions after the end of the backup count too. Do not do so for a backup of another
-    // cluster: each key that only the backup has would look deleted. A snapshot has no cluster ID, and is assumed to be
-    // of this cluster.
-    let is_continued = |last: &Source<'_>| {
-        !matches!(last, Source::Cluster(_)) && last.cluster_id().is_none_or(|id| id == cluster.id)
-    };
-    if chain.last().is_some_and(is_continued) {
+    // cluster: each key that only the backup has would look deleted.
+    if chain.last().is_some_and(|last| last.is_continued_by(cluster)) {
         chain.push(Source::Cluster(cluster));
     }
     chain

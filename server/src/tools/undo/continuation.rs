@@ -1,0 +1,115 @@
+//! Continues a backup with the cluster's own history, for an undelete whose backup is older than the mistake.
+//!
+//! ```text
+//! revision   2           3           4       5
+//!            put a=old   put a=new   put b   del a, b
+//! snapshot   [ ends at 2 ]
+//! ```
+//!
+//! The snapshot alone would bring back `a=old`, and knows nothing of `b`. So `guess` also searches the cluster's
+//! history, which adds `b`, and [`losses_to_undo`] finds the newest version of each key. All that is right only if the
+//! backup and the cluster share one history, which [`check_snapshot`] verifies as far as it can.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, RandomState};
+
+use bytes::Bytes;
+
+use super::cluster::COMPACTED;
+use super::deletion::Choice;
+use super::ledger::{Ledger, Loss};
+use super::source::Source;
+use super::{Cluster, Selection, State, UndoError};
+use crate::logic::mvcc::stored::KeyValue;
+use crate::text;
+use crate::tools::backup::archive::{Event, Snapshot};
+
+/// Refuses a snapshot that is not of this cluster's history. A snapshot has no cluster ID, so this compares the selected
+/// keys at its revision. Accepts the snapshot if the cluster has compacted that revision.
+///
+/// Otherwise a snapshot of a test cluster would pass for the past of this one. Each key that only the snapshot has
+/// would look deleted, and the undelete would write it.
+pub(super) async fn check_snapshot(
+    cluster: Cluster<'_>,
+    snapshot: &Snapshot,
+    selection: &Selection,
+) -> Result<(), UndoError> {
+    let revision = snapshot.identity.revision.max(1);
+    let difference = if revision > cluster.revision {
+        format!("it ends with revision {revision}, but the cluster is only at {}", cluster.revision)
+    } else {
+        match differing_key(cluster, snapshot, selection, revision).await {
+            Ok(Some(key)) => format!("the key {} differs at revision {revision}", text::key(&key)),
+            Ok(None) => return Ok(()),
+            Err(UndoError::Call(error)) if error.is_caused_by(COMPACTED) => return Ok(()),
+            Err(error) => return Err(error),
+        }
+    };
+    Err(UndoError::Refused(format!(
+        "the snapshot is of another cluster, or of a history that a restore has replaced: {difference}; check \
+         --endpoints, and name a snapshot of this cluster or omit --source; to copy keys from this snapshot on \
+         purpose, use `quorate ctl revert` with this --source"
+    )))
+}
+
+/// Returns a selected key that the snapshot and the cluster do not have in the same version at `revision`.
+async fn differing_key(
+    cluster: Cluster<'_>,
+    snapshot: &Snapshot,
+    selection: &Selection,
+    revision: i64,
+) -> Result<Option<Bytes>, UndoError> {
+    // The selection may be the whole store, so keep only a hash of each value.
+    let hasher = RandomState::new();
+    let digest = |version: &KeyValue| (version.numbers, hasher.hash_one(&version.value));
+    let mut saved = BTreeMap::new();
+    let mut take = |event: Event| {
+        match &event.version {
+            Some(version) => saved.insert(Bytes::copy_from_slice(&event.key), digest(version)),
+            None => saved.remove(&event.key),
+        };
+    };
+    Source::Snapshot(snapshot).history(selection, revision, &mut take).await?;
+
+    let mut differing = None;
+    let compare = |version: KeyValue| {
+        if saved.remove(&version.key) != Some(digest(&version)) {
+            differing.get_or_insert(version.key);
+        }
+    };
+    cluster.visit(selection, revision, compare).await?;
+    Ok(differing.or_else(|| saved.into_keys().next()))
+}
+
+/// Returns the loss that an undelete undoes for each wanted key. That loss names the key's newest known version.
+///
+/// A key may have been lost several times since its version in `wanted`. Then the last loss up to `last_revision`
+/// counts, which is the end of the guessed deletions. A later loss counts only for a key without an earlier one, such
+/// as a dependent that the garbage collector has deleted afterwards.
+pub(super) fn losses_to_undo<'a>(
+    ledger: &'a Ledger,
+    wanted: &State,
+    choice: &Choice,
+    last_revision: i64,
+) -> BTreeMap<Bytes, &'a Loss> {
+    let mut chosen: BTreeMap<Bytes, &Loss> = BTreeMap::new();
+    for loss in &ledger.losses {
+        let Some(known) = wanted.get(&loss.key) else { continue };
+        let is_earlier_generation =
+            loss.ended.is_some_and(|ended| ended < known.numbers.mod_revision);
+        let lacks_good_version = loss.object.as_ref().is_some_and(|object| object.is_terminating);
+        // With `--since-revision`, the user has asked for the values from before that revision.
+        let is_too_new = choice.since_revision.is_some_and(|since| loss.mod_revision >= since);
+        if is_earlier_generation || lacks_good_version || is_too_new {
+            continue;
+        }
+        // A controller may create an object anew during a teardown. Its routine loss must not hide the original.
+        let replaces = |earlier: &&Loss| {
+            loss.began.revision <= last_revision && (!loss.is_routine || earlier.is_routine)
+        };
+        if chosen.get(&loss.key).is_none_or(replaces) {
+            chosen.insert(loss.key.clone(), loss);
+        }
+    }
+    chosen
+}
