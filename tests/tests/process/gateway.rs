@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::protocol::Role;
 use tokio_tungstenite::tungstenite::{Message, WebSocket};
 
+use super::revert::expect;
 use super::{Outcome, on_both, quorate, runtime};
 
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -333,4 +334,15 @@ fn foreign_page_gets_no_websocket_or_cookie() -> Outcome {
         assert_eq!(found, is_root, "{cors} {origin}");
     }
     Ok(())
+}
+
+/// etcd 3.7.3 omits this lease, and etcd 3.4 to 3.6 return it.
+#[test]
+fn gateway_and_ctl_show_the_lease_of_a_keys_only_range() -> Outcome {
+    let server = Server::start(&quorate())?;
+    call(&server, "lease/grant", r#"{"ID":5,"TTL":600}"#)?;
+    call(&server, "kv/put", r#"{"key":"YQ==","value":"YQ==","lease":5}"#)?;
+    let (_, reply) = call(&server, "kv/range", r#"{"key":"YQ==","keys_only":true}"#)?;
+    assert_eq!((&reply["kvs"][0]["lease"], &reply["kvs"][0]["value"]), (&json!("5"), &Value::Null));
+    expect(&server, "get a --keys-only -w json", 0, &[r#""lease":5"#])
 }

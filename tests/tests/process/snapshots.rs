@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -412,7 +412,7 @@ fn save_behind_slow_downloads(words: &[&str], duration: Duration) -> Outcome {
     let log = server.folder().join("save.log");
     let mut save = Command::new(quorate().path);
     save.args(words).arg(server.folder().join("queued.db")).args(["--endpoints", &server.url()]);
-    let mut save = save.stderr(std::fs::File::create(&log)?).spawn()?;
+    let mut save = save.stdout(Stdio::null()).stderr(std::fs::File::create(&log)?).spawn()?;
     let started = Instant::now();
     let says_it_waits =
         || anyhow::Ok(std::fs::read_to_string(&log)?.matches("Waiting for a turn").count() == 1);

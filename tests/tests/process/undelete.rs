@@ -408,7 +408,7 @@ fn old_snapshot_gives_newest_values_and_later_keys() -> Outcome {
     let script = "p/a=old save p/a=new p/b=1 -p/";
     undeletes(script, "", &["Keys of revision 4: 2 restored"], "p/a=new p/b=1")?;
     undeletes(script, " --since=3", &[], "p/a=new p/b=1")?;
-    undeletes(script, " --since-revision=4", &[], "p/a=new")?;
+    undeletes(script, " --since-revision=3", &[], "p/a=old p/b=1")?;
     undeletes("p/a=1 save -p/a p/a=2 -p/a p/a=3 -p/a", "", &[], "p/a=3")?;
     undeletes("q=1 save p/a=1 -p/", "", &[], "p/a=1 q=1")
 }

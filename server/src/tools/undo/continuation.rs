@@ -19,7 +19,7 @@ use super::cluster::COMPACTED;
 use super::deletion::Choice;
 use super::ledger::{Ledger, Loss};
 use super::source::Source;
-use super::{Cluster, Selection, State, UndoError};
+use super::{Backup, Cluster, Selection, State, UndeleteRequest, UndoError};
 use crate::logic::mvcc::stored::KeyValue;
 use crate::text;
 use crate::tools::backup::archive::{Event, Snapshot};
@@ -31,14 +31,14 @@ use crate::tools::backup::archive::{Event, Snapshot};
 /// would look deleted, and the undelete would write it.
 pub(super) async fn check_snapshot(
     cluster: Cluster<'_>,
-    snapshot: &Snapshot,
-    selection: &Selection,
+    request: &UndeleteRequest,
 ) -> Result<(), UndoError> {
+    let Some(Backup::Snapshot(snapshot)) = &request.backup else { return Ok(()) };
     let revision = snapshot.identity.revision.max(1);
     let difference = if revision > cluster.revision {
         format!("it ends with revision {revision}, but the cluster is only at {}", cluster.revision)
     } else {
-        match differing_key(cluster, snapshot, selection, revision).await {
+        match differing_key(cluster, snapshot, &request.selection, revision).await {
             Ok(Some(key)) => format!("the key {} differs at revision {revision}", text::key(&key)),
             Ok(None) => return Ok(()),
             Err(UndoError::Call(error)) if error.is_caused_by(COMPACTED) => return Ok(()),

@@ -75,7 +75,8 @@ pub(super) async fn guess(
         ]);
     };
 
-    // Search the cluster's history. After a gap, search it alone, because a gap does not show which deletes belong together.
+    // Search the backup and the cluster as one history. If a compaction has left a gap between them, search only the
+    // cluster, because a gap does not show which of its deletes belong together.
     let end = backup.last_revision();
     let oldest = cluster.oldest_revision().await?;
     let has_gap = oldest > end;
@@ -83,7 +84,7 @@ pub(super) async fn guess(
     let parts = [backup, &own];
     let history = History(if has_gap { &parts[1..] } else { &parts[..] });
     let mut later = None;
-    // An archive without a gap is the matter of `search_beyond`.
+    // `search_beyond` already joins an archive to the cluster if no gap separates them.
     if (has_gap || matches!(backup, Source::Snapshot(_)))
         && let Search::Found(found) = search(cluster, history, selection, request).await?
     {

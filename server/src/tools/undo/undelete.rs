@@ -102,12 +102,9 @@ pub(crate) async fn plan_undelete(
     let cluster = Cluster::open(client, &probe_key).await?;
     let reader = match &request.backup {
         Some(Backup::Archive(archive, _)) => Some(Reader::list(archive).await?),
-        Some(Backup::Snapshot(snapshot)) => {
-            continuation::check_snapshot(cluster, snapshot, &request.selection).await?;
-            None
-        }
-        None => None,
+        _ => None,
     };
+    continuation::check_snapshot(cluster, request).await?;
     let sources = window::sources(cluster, request.backup.as_ref(), reader.as_ref()).await?;
     let chosen = match request.window {
         Some(window) => choose_window(cluster, sources, reader.as_ref(), request, window).await,
