@@ -85,9 +85,12 @@ impl View {
             true => Phase::InOrder,
             false => Phase::Sort(Sorted::new(&query, limit(&query))),
         };
-        let (view, count) = (self.clone(), Count::default());
+        // A read without a limit walks all its keys anyway. Counting them beforehand examines each change since `at`,
+        // which takes quadratic time in a transaction that alternates between puts and ranges.
+        let may_skip_keys = query.count_only || query.limit > 0;
+        let count = if may_skip_keys { Count::NotStarted } else { Count::Unknown };
         RangeRead {
-            view,
+            view: self.clone(),
             pin,
             query,
             at,
@@ -302,7 +305,6 @@ impl RangeRead {
             for (FoundKey { version, .. }, row) in found.into_iter().zip(rows) {
                 let damaged = RowsError::Damaged(version.revision);
                 let KeyValue { key, value, numbers } = stored::decode(&row).ok_or(damaged)?;
-                // As in etcd, a `keys_only` reply has the leases if the sort has read the rows.
                 let row =
                     if self.query.keys_only { stored::encode(&key, b"", numbers) } else { row };
                 let reply_bytes = row.len();
@@ -355,13 +357,13 @@ impl FoundKey {
     }
 }
 
-/// As in etcd 3.7, a row from the index has no lease.
+/// etcd 3.7.3 omits the lease here. That is a regression: clients such as Vitess read leases from `keys_only` ranges.
 fn numbers_in_index(version: &Version) -> Numbers {
     Numbers {
         create_revision: version.create_revision,
         mod_revision: version.revision.main,
         version: version.version,
-        lease: 0,
+        lease: version.lease,
     }
 }
 
@@ -386,9 +388,7 @@ fn limit(query: &RangeQuery) -> Option<usize> {
 /// now 10 keys, at 11.0        since 8.0: a created at 9.0, b deleted at 10.0, c created at 11.0
 /// count as of 8.0             10 - (1 - 1 + 1) = 9
 /// ```
-#[derive(Default)]
 enum Count {
-    #[default]
     NotStarted,
     /// `count` is the number at `upto`, less the growth that the changes up to `from` made.
     Counting {
@@ -397,7 +397,7 @@ enum Count {
         upto: Revision,
     },
     Known(i64),
-    /// The window has evicted some of the changes. The read must walk all keys to count them.
+    /// The read counts the keys in its walk, because it needs all of them, or because the window has evicted changes.
     Unknown,
 }
 
