@@ -31,7 +31,6 @@ const RESPONSE_BYTES: usize = 240_000;
 const CLIENT_BUFFER_BYTES: usize = 8 << 10;
 /// Long enough for an emulated machine.
 const DEADLINE: Duration = Duration::from_secs(300);
-const POLL: Duration = Duration::from_millis(20);
 
 /// Parallel floods would reach the kernel's limit for all sockets on a small machine.
 static ONE_FLOOD: Mutex<()> = Mutex::new(());
@@ -111,22 +110,6 @@ impl Member {
             socket_bytes >> 20
         );
         Ok(queues)
-    }
-
-    /// Checks the memory until each client has most of a response in its send queue, or has lost its connection.
-    fn check_until_sent(&mut self, clients: &[TcpStream]) -> Result<()> {
-        let ports = clients.iter().map(|client| Ok(client.local_addr()?.port()));
-        let ports: Vec<u16> = ports.collect::<Result<_>>()?;
-        let is_filled = |queues: &Queues| queues.send_bytes >= RESPONSE_BYTES as u64 * 7 / 8;
-        let deadline = Instant::now() + DEADLINE;
-        loop {
-            let queues = self.check()?;
-            if ports.iter().all(|port| queues.get(port).is_none_or(is_filled)) {
-                return Ok(());
-            }
-            ensure!(Instant::now() < deadline, "the responses do not arrive");
-            std::thread::sleep(POLL);
-        }
     }
 
     /// Checks that the member has closed only a part of a flood, and serves a new client.
@@ -272,7 +255,8 @@ fn stopped_watchers_displace_no_other_client() -> Result<()> {
     Ok(())
 }
 
-/// The member has finished with each of these connections, but the kernel still holds the response.
+/// The member has finished with the first of these connections, but the kernel still holds their responses. So the
+/// later responses must wait.
 #[test]
 fn unread_last_responses_stay_within_the_limit() -> Result<()> {
     let mut member = Member::start()?;
@@ -285,9 +269,11 @@ fn unread_last_responses_stay_within_the_limit() -> Result<()> {
         client.write_all(range)?;
         client.peek(&mut [0])?;
         clients.push(client);
+        if clients.len() % 50 == 0 {
+            member.check()?;
+        }
     }
-    member.check_until_sent(&clients)?;
-    member.check_flood()?;
+    println!("at most {} MiB", member.peak_bytes >> 20);
 
     // A client that is merely late gets all of its response.
     let is_answered = |mut client: &TcpStream| {

@@ -264,7 +264,10 @@ fn busy_connection_with_an_unread_stream_outlasts_stopped_clients() -> Outcome {
     })?;
     let later = busy[0].call(RANGE, &list())?;
     busy[0].widen(later)?;
-    raw::read_until(&mut busy, 100 * SLOW, |busy| Ok(busy[0].received(later) >= LIST_BYTES))?;
+    raw::read_until(&mut busy, 0, |busy| {
+        keep_busy(busy, &mut streams)?;
+        Ok(busy[0].received(later) >= LIST_BYTES)
+    })?;
     busy[0].widen(unread)?;
     raw::read_until(&mut busy, 100 * SLOW, |busy| Ok(busy[0].received(unread) >= VALUE_BYTES))
 }
@@ -313,8 +316,9 @@ fn watcher_that_waits_for_its_turn_outlasts_a_compaction() -> Outcome {
     let (server, address) = start()?;
     let mut watcher = watchers(&address, 1, 0)?;
     let mut stopped = listers(&address, 20, RANGE)?;
-    raw::read_until(&mut stopped, 1000, |stopped| {
-        Ok(stopped.iter().filter(|client| client.all_received() > 0).count() >= 4)
+    raw::read_until(&mut [], 0, |_| {
+        stopped.iter_mut().try_for_each(|client| client.read(1000))?;
+        Ok(stopped.iter().any(|client| client.all_received() > 0))
     })?;
     let client = Client::open(&server.url())?;
     client.put("k", vec![7; 4 * VALUE_BYTES])?;

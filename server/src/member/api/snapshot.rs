@@ -28,7 +28,7 @@ use crate::config::{ETCD_CLUSTER_VERSION, process_memory};
 use crate::logic::auth::Rights;
 use crate::logic::mvcc::read::History;
 use crate::logic::mvcc::read::ReadError;
-use crate::member::net::COPY_SKEW_BYTES;
+use crate::member::net::{COPY_SKEW_BYTES, CallMemory};
 use crate::member::runtime::handle::Capture;
 use crate::storage::backup::{Backup, BackupError};
 
@@ -106,6 +106,12 @@ impl Snapshots {
         capture.history.name_client(format!("Snapshot for {}", caller.account));
         self.sent.lock().push(Arc::downgrade(&capture.history));
         drop(permit);
+        let history = Arc::downgrade(&capture.history);
+        CallMemory::current().renew_while_waiting(move || {
+            if let Some(history) = history.upgrade() {
+                history.renew_pin();
+            }
+        });
         let revision = capture.history.revision();
         tracing::info!(revision, "sending a snapshot to a client");
 

@@ -200,6 +200,11 @@ impl History {
         self.pin.is_valid()
     }
 
+    /// Keeps the history readable while its reader has to wait, as [`Pin::renew`].
+    pub(crate) fn renew_pin(&self) {
+        self.pin.renew();
+    }
+
     /// Starts a pass over the rows.
     pub fn read(self: &Arc<Self>) -> HistoryRead {
         HistoryRead { history: self.clone(), next: Revision::default(), key_sum: 0 }

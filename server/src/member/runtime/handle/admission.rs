@@ -18,7 +18,7 @@
 //! | a write | this module | its turn in the window | its deadline. Without any debt (`fair`), one write of each other connection |
 //! | a write | Raft | a leader, and a quorum | the request timeout. A flood adds at most a second |
 //! | a linearizable read | this module, and Raft | one of [`READS_MAX`] permits, and a round of heartbeats | the request timeout |
-//! | a piece of a large reply | `net::large_reads` | memory | until earlier pieces are sent or have stalled |
+//! | a piece of a large reply | `net::turn` | memory | until earlier pieces are sent, or their stopped clients are closed |
 //!
 //! A write whose client leaves is never applied, unless it has already reached a log or a peer connection. Without a deadline,
 //! a write waits for its turn for as long as the member applies entries.
