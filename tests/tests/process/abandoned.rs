@@ -19,20 +19,20 @@ use tonic::{Code, Request};
 use super::slow_disk::until;
 use super::{Outcome, on_both, quorate, runtime};
 
-const PENDING: &str = "etcd_server_proposals_pending";
+pub(super) const PENDING: &str = "etcd_server_proposals_pending";
 const LEASE: i64 = 1;
-const LOCK_KEY: &str = "lock/1";
+pub(super) const LOCK_KEY: &str = "lock/1";
 
 /// A cluster with a client of its leader, and a follower for the calls that are given up.
-struct Scene {
-    cluster: Cluster,
-    leader: usize,
-    follower: usize,
-    client: Login,
+pub(super) struct Scene {
+    pub(super) cluster: Cluster,
+    pub(super) leader: usize,
+    pub(super) follower: usize,
+    pub(super) client: Login,
 }
 
 impl Scene {
-    fn start(program: &quorate_harness::process::Program) -> anyhow::Result<Self> {
+    pub(super) fn start(program: &quorate_harness::process::Program) -> anyhow::Result<Self> {
         let cluster = Cluster::start(program, 3)?;
         let leader = cluster.leader()?;
         let follower = cluster.others(leader)[0];
@@ -41,11 +41,11 @@ impl Scene {
         Ok(Self { cluster, leader, follower, client })
     }
 
-    fn follower(&self) -> &Server {
+    pub(super) fn follower(&self) -> &Server {
         &self.cluster[self.follower]
     }
 
-    fn cut_off(&self) -> Outcome {
+    pub(super) fn cut_off(&self) -> Outcome {
         self.cluster.links().isolate(self.follower);
         until("the follower has no leader", || {
             Ok(self.follower().metric("etcd_server_has_leader")? == 0.0)
@@ -69,13 +69,13 @@ impl Scene {
     }
 
     /// Ends the cut. A member sends its commands in order, so a new put follows all that the follower still held.
-    fn heal(&self) -> Outcome {
+    pub(super) fn heal(&self) -> Outcome {
         self.cluster.links().heal();
         let client = Login::anonymous(&self.follower().url())?;
         until("the follower writes", || Ok(client.put("last", "").is_ok()))
     }
 
-    fn get(&self, key: &'static str) -> anyhow::Result<Option<KeyValue>> {
+    pub(super) fn get(&self, key: &'static str) -> anyhow::Result<Option<KeyValue>> {
         let reply: pb::RangeResponse = self
             .client
             .call("KV/Range", pb::RangeRequest { key: key.into(), ..Default::default() })?;
@@ -83,11 +83,11 @@ impl Scene {
     }
 }
 
-fn lock() -> LockRequest {
+pub(super) fn lock() -> LockRequest {
     LockRequest { name: "lock".into(), lease: LEASE }
 }
 
-fn unlock() -> UnlockRequest {
+pub(super) fn unlock() -> UnlockRequest {
     UnlockRequest { key: LOCK_KEY.into() }
 }
 

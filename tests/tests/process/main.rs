@@ -32,6 +32,7 @@ mod full_disk;
 mod gateway;
 mod gzip;
 mod habits;
+mod hang_ups;
 mod http2;
 mod index_files;
 mod jobs;

@@ -10,6 +10,8 @@
 //! | for the connection to the leader | `peer/outgoing.rs` |
 //!
 //! A command that is in a log or on a connection is beyond recall. Raft's entries are never touched.
+//!
+//! `member/net/presence.rs` explains how a member learns in time that a client has given up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -16,6 +16,7 @@ use super::context::Context;
 use super::errors::Refusal;
 use crate::config::{Url, added_member_id};
 use crate::logic::state_machine::{ConfChangeKind, Member};
+use crate::member::net::confirm_caller;
 
 pub(crate) struct ClusterService {
     pub(super) context: Context,
@@ -36,6 +37,7 @@ impl ClusterService {
         kind: ConfChangeKind,
         member: Member,
     ) -> Result<Vec<WireMember>, Refusal> {
+        confirm_caller().await;
         let members = self.context.handle().change_members(kind, member).await;
         Ok(members.map_err(Refusal::from)?.iter().map(wire).collect())
     }

@@ -25,7 +25,7 @@ use crate::logic::mvcc::read::{Pin, ReadError};
 use crate::logic::mvcc::{self, CachedRows, Compare, CompareRead, Revision};
 use crate::logic::state_machine::with_author;
 use crate::member::fair::FairSemaphore;
-use crate::member::net::CallMemory;
+use crate::member::net::{CallMemory, confirm_caller};
 use crate::member::quota::{Quotas, Reservation};
 use crate::member::runtime::handle::{
     Claim, Committed, Handle, Lane, PROPOSAL_BYTES_MIN, RequestError,
@@ -276,6 +276,7 @@ impl Context {
         drop(command);
 
         let _turn = caller.account.turn(counted_bytes).await;
+        confirm_caller().await;
         let lane = if is_reserved {
             Lane::Reserved
         } else {

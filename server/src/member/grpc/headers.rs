@@ -1,6 +1,8 @@
 //! The headers of a request: whether it is a gRPC call, how long its client waits, and what etcd's clients add.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::task::Poll;
 
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
@@ -53,7 +55,14 @@ pub(super) async fn until<T>(
     reply: impl Future<Output = T>,
 ) -> Result<T, Status> {
     let Some(deadline) = deadline else { return Ok(reply.await) };
-    let reply = tokio::time::timeout_at(deadline, reply).await;
+    // `timeout_at` polls before it looks at the time. A write whose turn comes after its deadline must not take that turn.
+    let mut reply = pin!(reply);
+    let mut has_waited = false;
+    let in_time = poll_fn(|cx| {
+        let is_late = std::mem::replace(&mut has_waited, true) && Instant::now() >= deadline;
+        if is_late { Poll::Pending } else { reply.as_mut().poll(cx) }
+    });
+    let reply = tokio::time::timeout_at(deadline, in_time).await;
     reply.map_err(|_| Refusal::DEADLINE_EXCEEDED.into())
 }
 
@@ -80,6 +89,20 @@ mod tests {
     use tonic::Code;
 
     use super::*;
+
+    #[tokio::test]
+    async fn call_does_not_run_after_its_deadline() {
+        use futures_util::FutureExt as _;
+
+        let deadline = Instant::now() + std::time::Duration::from_millis(5);
+        let (give_turn, turn) = tokio::sync::oneshot::channel();
+        let mut call = pin!(until(Some(deadline), turn));
+        if call.as_mut().now_or_never().is_none() {
+            tokio::time::sleep_until(deadline).await;
+            give_turn.send(()).unwrap();
+            assert_eq!(call.await.unwrap_err().code(), tonic::Code::DeadlineExceeded);
+        }
+    }
 
     fn headers(pairs: &[(&'static str, &[u8])]) -> HeaderMap {
         let header = |(name, value): &(&'static str, &[u8])| {

@@ -18,13 +18,14 @@ use super::drain::Drain;
 use super::half_close::HalfClose;
 use super::keep_alive::KeepAlive;
 use super::link::Link;
+use super::resets::{Streams, UnlessReset};
 use super::router::{self, Router};
 use super::shedding::{Client, Shedding};
 use crate::config::{Http2Config, HttpConfig};
 use crate::member::grpc::RefusedStream;
 use crate::member::net::{
     Acceptor, Account, ClientMemory, ClientStream, ClientThreads, ConnectionLimit, Decrypted,
-    FRAME_BYTES_MAX, Intake, Listener, Metered, Share, Slot, SocketMemory, Stream,
+    FRAME_BYTES_MAX, Intake, Listener, Metered, Presence, Share, Slot, SocketMemory, Stream,
 };
 use crate::telemetry::{IntGauge, Metrics};
 
@@ -164,10 +165,10 @@ impl Listener {
     }
 }
 
-/// Returns a server for a client of HTTP/1 or HTTP/2, whose streams run in the turns of `share`.
-fn http(port: &Port, share: Share, keep_alive: KeepAlive) -> auto::Builder<Share> {
+/// Returns a server for a client of HTTP/1 or HTTP/2, whose calls of HTTP/2 run in `streams`.
+fn http(port: &Port, streams: Streams, keep_alive: KeepAlive) -> auto::Builder<Streams> {
     let config = port.http2;
-    let mut builder = auto::Builder::new(share);
+    let mut builder = auto::Builder::new(streams);
     builder.http1().timer(keep_alive).header_read_timeout(port.head_timeout);
     // `HalfClose` ends the connection of a client that has left.
     builder.http1().half_close(true);
@@ -231,7 +232,7 @@ async fn serve(
         let service = service_fn(|request: Request<Incoming>| {
             if account.is_evicted() {
                 // hyper still passes on the requests that it has decoded, and makes a task for each.
-                return async { Ok(router::evicted()) }.boxed();
+                return UnlessReset(async { Ok(router::evicted()) }.boxed());
             }
             let (mut request, head) = intake.admit(request);
             client.observe(&mut request);
@@ -247,15 +248,18 @@ async fn serve(
                 drop(head);
                 rpc.end(answered.as_ref().is_ok_and(|response| response.status().is_success()));
             });
-            answer.map(|Ok(reply)| RefusedStream::check(reply)).boxed()
+            UnlessReset(answer.map(|Ok(reply)| RefusedStream::check(reply)).boxed())
         });
-        let [sender, watched, closed] = std::array::from_fn(|_| stream.sender());
-        let http = http(&port, share.clone(), keep_alive.clone());
+        let [sender, watched, probed, closed] = std::array::from_fn(|_| stream.sender());
+        let presence = Arc::new(Presence::default());
+        let streams = Streams { share: share.clone(), presence: Arc::clone(&presence) };
+        let http = http(&port, streams, keep_alive.clone());
         let connection = http.serve_connection_with_upgrades(TokioIo::new(stream), service);
         // Without the box, a silent client would take the memory of hyper's state.
         let connection = client.serve(Box::pin(connection), port.stop.clone());
-        let connection = Box::pin(sender.serve(half_close.serve(watched, connection)));
-        let end = intake.serve(link.serve(connection)).await;
+        let connection = Box::pin(sender.serve(half_close.serve(watched, &presence, connection)));
+        let connection = Box::pin(intake.serve(link.serve(connection)));
+        let end = presence.serve(probed, &intake, connection).await;
         tracing::debug!(?end, "connection ended");
         if *port.stop.borrow() {
             let _unread_responses = account.hold_call();

@@ -7,21 +7,25 @@
 //! elsewhere. The member must drop that put, although it has nothing to write yet that could fail. So once a response of the
 //! gateway is late, the member *probes*: it sends the first bytes of that response, `HTTP/1.`, one at a time. A closed
 //! socket answers with a reset, which fails the next probe. A client that still reads just gets its response in pieces.
+//!
+//! The close may also be there before the write has left for the owner thread, for example because the member was frozen.
+//! The member then *holds* the write, and probes at once. A client that still reads acknowledges the probe, and a closed
+//! socket resets it. Either empties the socket's send queue. So the client is there if the queue is empty and one more probe
+//! succeeds, however long a round trip takes. Only then does the write go on.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::task::{Poll, ready};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use http::{Request, Version};
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::path;
 use super::router::Router;
 use crate::member::grpc::gateway;
-use crate::member::net::Sender;
+use crate::member::net::{HangUpWatch, Presence, SocketSender};
 
 /// The silence for a request that ends by itself. It exceeds the default timeout of a request.
 const BOUNDED_SILENCE: Duration = Duration::from_secs(15);
@@ -40,8 +44,19 @@ pub(super) struct HalfClose(Mutex<LatestRequest>);
 #[derive(Default)]
 struct LatestRequest {
     allowed_silence: Duration,
-    /// Set while a request to the gateway has no response.
+    /// The request is for the gateway, and has no response yet. Only then may the member probe.
+    is_open: bool,
     next_probe: Option<Probe>,
+    write: Write,
+}
+
+/// The state of a write that has found its connection half-closed.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Write {
+    #[default]
+    Absent,
+    Held,
+    Released,
 }
 
 #[derive(Clone, Copy)]
@@ -55,6 +70,26 @@ impl Probe {
         let pause = Duration::from_millis(PROBE_PAUSES_MS[self.number]);
         let number = self.number + 1;
         (number < PROBE_PAUSES_MS.len()).then(|| Self { number, due: Instant::now() + pause })
+    }
+}
+
+impl LatestRequest {
+    /// Begins the probes anew, because an earlier probe does not show that the client is still there.
+    fn hold_write(&mut self) {
+        if self.is_open && self.write == Write::Absent {
+            self.write = Write::Held;
+            self.next_probe = Some(Probe { number: 0, due: Instant::now() });
+        }
+    }
+
+    /// Notes that the socket has taken `probe`. `was_queue_empty` describes the send queue before that.
+    fn note_probe(&mut self, probe: Probe, was_queue_empty: bool) {
+        self.next_probe = probe.next();
+        let is_acknowledged = probe.number > 0 && was_queue_empty;
+        // After the last probe, nothing could show that the client has left.
+        if self.write == Write::Held && (is_acknowledged || self.next_probe.is_none()) {
+            self.write = Write::Released;
+        }
     }
 }
 
@@ -73,45 +108,56 @@ impl HalfClose {
             _ => BOUNDED_SILENCE,
         };
         let next_probe = method.map(|_| Probe { number: 0, due: Instant::now() + PROBE_DELAY });
-        *self.0.lock() = LatestRequest { allowed_silence, next_probe };
+        *self.0.lock() = LatestRequest {
+            allowed_silence,
+            is_open: method.is_some(),
+            next_probe,
+            write: Write::Absent,
+        };
     }
 
     /// Ends the probes, because hyper is about to write the response.
     pub(super) fn note_response(&self) {
-        self.0.lock().next_probe = None;
+        let mut latest = self.0.lock();
+        *latest = LatestRequest { allowed_silence: latest.allowed_silence, ..Default::default() };
     }
 
     /// Runs `connection`, which reads and writes the stream of `sender`. Returns `None` if the client counts as gone.
-    pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin, T>(
+    pub(super) async fn serve<T>(
         &self,
-        sender: Sender<S>,
+        sender: SocketSender,
+        presence: &Presence,
         connection: impl Future<Output = T>,
     ) -> Option<T> {
         let mut connection = pin!(connection);
+        let mut hang_up = HangUpWatch::default();
         let mut silence: Option<Box<Silence>> = None;
         poll_fn(|cx| {
+            presence.set_doubtful(false);
             if let Poll::Ready(end) = connection.as_mut().poll(cx) {
                 return Poll::Ready(Some(end));
             }
-            let Ok(writes) = ready!(sender.poll_half_close(cx)) else { return Poll::Ready(None) };
+            let mut latest = self.0.lock();
+            let half_close = if latest.is_open && sender.has_read_ahead() {
+                // hyper reads a pipelined request only after this response, so the close would stay unread.
+                hang_up.poll(&sender, PROBE_DELAY, cx).map(|()| Ok(sender.writes()))
+            } else {
+                hang_up.stop();
+                sender.poll_half_close(cx)
+            };
+            let Ok(writes) = ready!(half_close) else { return Poll::Ready(None) };
+
             silence.take_if(|silence| silence.writes != writes);
             let silence = silence.get_or_insert_with(|| {
                 let since = Instant::now();
                 Box::new(Silence { writes, since, timer: Box::pin(sleep_until(since)) })
             });
-            let mut latest = self.0.lock();
-            let end = silence.since + latest.allowed_silence;
-            loop {
-                let probe = latest.next_probe.filter(|probe| probe.due < end);
-                silence.timer.as_mut().reset(probe.map_or(end, |probe| probe.due));
-                ready!(silence.timer.as_mut().poll(cx));
-                match probe {
-                    Some(probe) if ready!(sender.poll_probe(cx)).is_ok() => {
-                        latest.next_probe = probe.next()
-                    }
-                    _ => return Poll::Ready(None),
-                }
+            if presence.is_awaited() {
+                latest.hold_write();
             }
+            let has_left = silence.poll_end(&mut latest, &sender, cx);
+            presence.set_doubtful(latest.write == Write::Held);
+            has_left.map(|()| None)
         })
         .await
     }
@@ -125,26 +171,75 @@ struct Silence {
     timer: Pin<Box<Sleep>>,
 }
 
+impl Silence {
+    /// Sends the probes that are due. Is ready once the client counts as gone.
+    fn poll_end(
+        &mut self,
+        latest: &mut LatestRequest,
+        sender: &SocketSender,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
+        let end = self.since + latest.allowed_silence;
+        loop {
+            let probe = latest.next_probe.filter(|probe| probe.due < end);
+            self.timer.as_mut().reset(probe.map_or(end, |probe| probe.due));
+            ready!(self.timer.as_mut().poll(cx));
+            let Some(probe) = probe else { return Poll::Ready(()) };
+            let was_queue_empty = sender.has_empty_send_queue();
+            if ready!(sender.poll_probe(cx)).is_err() {
+                return Poll::Ready(());
+            }
+            latest.note_probe(probe, was_queue_empty);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::UnixStream;
+    use tokio_util::either::Either;
 
     use super::*;
-    use crate::member::net::{ClientMemory, ClientStream};
+    use crate::member::net::{Account, ClientStream, Intake};
 
     /// Without any patience, only the client's slow reading keeps the connection.
     #[tokio::test]
     async fn slow_reader_gets_the_whole_response() {
-        let (mut client, server) = tokio::io::duplex(100);
+        let (mut client, server) = UnixStream::pair().unwrap();
         client.shutdown().await.unwrap();
-        let mut stream =
-            ClientStream::new(server, ClientMemory::new(0).open("").0.account().reading());
-        let (sender, half_close) = (stream.sender(), HalfClose::default());
-        let mut served = pin!(half_close.serve(sender, stream.write_all(&[7; 300])));
+        server.writable().await.unwrap();
+        let account = Account::default();
+        let server = Intake::new(&account, false).meter(Either::Left(Either::Right(server)));
+        let mut stream = ClientStream::new(server, account.reading());
+        let response = vec![7; 8 << 20];
+        let (half_close, presence) = (HalfClose::default(), Presence::default());
+        let mut served =
+            pin!(half_close.serve(stream.sender(), &presence, stream.write_all(&response)));
+        let mut received = vec![0; response.len()];
+        let mut received_bytes = 0;
         for _ in 0..2 {
             assert!(tokio::time::timeout(Duration::from_millis(10), &mut served).await.is_err());
-            client.read_exact(&mut [0; 100]).await.unwrap();
+            received_bytes += client.read(&mut received[received_bytes..]).await.unwrap();
         }
-        assert!(served.await.is_some());
+        let (served, read) =
+            tokio::join!(served, client.read_exact(&mut received[received_bytes..]));
+        assert!(served.is_some() && read.is_ok());
+    }
+
+    /// On a far link, several probes leave before the first one is acknowledged or reset.
+    #[test]
+    fn write_is_held_until_a_probe_is_acknowledged() {
+        for acknowledged_at in 0..10 {
+            let mut latest = LatestRequest { is_open: true, ..LatestRequest::default() };
+            latest.hold_write();
+            let mut probes = 0;
+            while latest.write == Write::Held {
+                let was_queue_empty = probes == 0 || probes >= acknowledged_at;
+                latest.note_probe(latest.next_probe.unwrap(), was_queue_empty);
+                probes += 1;
+            }
+            assert_eq!(probes, (acknowledged_at + 1).clamp(2, PROBE_PAUSES_MS.len()));
+        }
     }
 }

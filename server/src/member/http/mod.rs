@@ -5,6 +5,7 @@
 //! - `router` passes a request to [`crate::member::grpc`], to its JSON gateway or to a status page.
 //! - `link` applies CORS and the host allow list, and hands a connection over to a WebSocket.
 //! - `keep_alive` keeps an HTTP/1 connection open between its requests.
+//! - `half_close` tells a client of HTTP/1 that has left from one that still waits. `resets` stops cancelled calls of HTTP/2.
 //! - `path` cleans and decodes the path of a request.
 //! - [`status_pages`] answers `/health`, `/metrics` and `/version`.
 
@@ -14,6 +15,7 @@ mod half_close;
 mod keep_alive;
 mod link;
 mod path;
+mod resets;
 mod router;
 mod shedding;
 pub mod status_pages;

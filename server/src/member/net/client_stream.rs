@@ -4,18 +4,29 @@
 //! that only writes would fill the memory with replies or requests.
 //!
 //! Incoming bytes pass `frames`, and outgoing bytes of HTTP/2 pass `outbox`.
+//!
+//! # Probes of HTTP/2
+//!
+//! `presence` probes a paused connection with pings. The client owes a reply to each, but cannot send it, because the
+//! member does not read. A client stops reading when it owes too many replies: h2 after one, and gRPC for Go after 50
+//! or more. If responses then fill the socket, each side waits for the other to read. Two rules prevent that deadlock:
+//!
+//! - Each probe is only one byte of a ping, and at most [`UNANSWERED_PINGS_MAX`] pings have no reply.
+//! - While a ping has no reply, a full socket does not stop the reading, for at most [`PING_REPLY_BYTES_MAX`].
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 use tokio_util::sync::PollSemaphore;
 
-use super::frames::Frames;
+use super::frames::{CONTROL_BYTES_MAX, Control, Frames, PROBE_PING};
 use super::outbox::Outbox;
 
 /// The most bytes that [`Sender::poll_half_close`] reads. During an upload, hyper gets the whole body in such pieces.
@@ -23,6 +34,11 @@ const READ_AHEAD_BYTES: usize = 16 << 10;
 
 /// Each response of HTTP/1 begins with these bytes, whatever its status and version.
 const RESPONSE_PREFIX: &[u8] = b"HTTP/1.";
+
+/// So many pings probe a connection for half a minute.
+const UNANSWERED_PINGS_MAX: usize = 32;
+/// Once the member has read so many bytes after a ping, the client's socket has had room for the reply.
+const PING_REPLY_BYTES_MAX: usize = 8 << 20;
 
 /// A connection to a client.
 pub(crate) struct ClientStream<S>(Arc<Mutex<State<S>>>);
@@ -44,6 +60,15 @@ struct State<S> {
     collects: bool,
     /// Has permits unless the next requests must wait.
     reading: PollSemaphore,
+    /// The last read has stopped at a request, because proposals wait.
+    is_paused: bool,
+    /// h2 has written since its last flush, so a frame may be incomplete.
+    is_within_frame: bool,
+    written_at: Instant,
+    /// The bytes of an incomplete [`PROBE_PING`] that have been written.
+    ping_bytes: usize,
+    /// The rest of [`PING_REPLY_BYTES_MAX`].
+    ping_reply_bytes: usize,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> ClientStream<S> {
@@ -57,6 +82,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientStream<S> {
             outbox: Outbox::default(),
             collects: false,
             reading,
+            is_paused: false,
+            is_within_frame: false,
+            written_at: Instant::now(),
+            ping_bytes: 0,
+            ping_reply_bytes: 0,
         })))
     }
 
@@ -99,6 +129,50 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Sender<S> {
+    pub(super) fn inspect<T>(&self, look: impl FnOnce(&S) -> T) -> T {
+        look(&self.0.lock().stream)
+    }
+
+    pub(super) fn is_http2(&self) -> bool {
+        self.0.lock().collects
+    }
+
+    /// Returns whether the member leaves a request of HTTP/2 unread, because proposals wait.
+    pub(super) fn is_paused(&self) -> bool {
+        self.0.lock().is_paused
+    }
+
+    /// Returns whether a client of HTTP/1 has sent bytes that hyper has not asked for, such as its next request.
+    pub(crate) fn has_read_ahead(&self) -> bool {
+        let mut state = self.0.lock();
+        !state.collects && !state.is_write_blocked && state.frames.is_ready()
+    }
+
+    /// Returns the number of writes that the client has taken.
+    pub(crate) fn writes(&self) -> u64 {
+        self.0.lock().writes
+    }
+
+    /// Sends the next byte of a ping, if nothing has been written for `silence`. h2's next write completes the ping.
+    ///
+    /// # Errors
+    /// If the connection is broken.
+    pub(super) fn probe_http2(&self, silence: Duration, cx: &mut Context<'_>) -> io::Result<()> {
+        let mut state = self.0.lock();
+        let is_writing = state.is_write_blocked || state.is_within_frame;
+        let may_ping = state.frames.unanswered_pings < UNANSWERED_PINGS_MAX;
+        if is_writing || !may_ping || state.written_at.elapsed() < silence {
+            return Ok(());
+        }
+        let end = state.ping_bytes + 1;
+        state.write_ping_up_to(end);
+        match state.flush(cx) {
+            Poll::Ready(flushed) => flushed,
+            // `Sender::serve` sends the byte once the socket has room.
+            Poll::Pending => Ok(()),
+        }
+    }
+
     /// Runs `connection`, and sends its bytes whenever it has nothing more to write. So no reply waits for a later one.
     ///
     /// # Errors
@@ -186,7 +260,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
 impl<S: AsyncWrite + Unpin> State<S> {
     fn write(&mut self, cx: &mut Context<'_>, data: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         let written = self.outbox.write(&mut self.stream, cx, data);
-        self.writes += u64::from(written.is_ready());
+        if written.is_ready() {
+            self.writes += 1;
+            self.written_at = Instant::now();
+        }
         let was_blocked = std::mem::replace(&mut self.is_write_blocked, written.is_pending());
         if was_blocked && written.is_ready() {
             // hyper reads before it writes, so a read may have been refused.
@@ -201,21 +278,20 @@ impl<S: AsyncWrite + Unpin> State<S> {
         }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
+
+    fn write_ping_up_to(&mut self, end: usize) {
+        self.outbox.append(&PROBE_PING[self.ping_bytes..end]);
+        self.ping_bytes = end % PROBE_PING.len();
+        if self.ping_bytes == 0 {
+            self.frames.unanswered_pings += 1;
+            self.ping_reply_bytes = PING_REPLY_BYTES_MAX;
+        }
+    }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let State { stream, frames, is_write_blocked, reading, .. } = &mut *self.0.lock();
-        if *is_write_blocked {
-            // The next successful write wakes the task.
-            return Poll::Pending;
-        }
-        // Proposals need nothing more from the client, so they end.
-        drop(ready!(reading.poll_acquire(cx)));
+impl<S: AsyncRead + Unpin> State<S> {
+    fn read(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Self { stream, frames, .. } = self;
         while !frames.is_ready() {
             let before = buf.filled().len();
             ready!(Pin::new(&mut *stream).poll_read(cx, buf))?;
@@ -231,6 +307,54 @@ impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
         frames.take(buf);
         Poll::Ready(Ok(()))
     }
+
+    /// Reads only the frames before the next request. They take no memory, and may cancel the proposals that wait.
+    fn read_control(
+        &mut self,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        loop {
+            match self.frames.take_control(buf) {
+                Control::Taken => return Poll::Ready(Ok(())),
+                Control::Absent => {
+                    self.is_paused = true;
+                    return Poll::Pending;
+                }
+                Control::Incomplete => {
+                    let mut ahead = [0; CONTROL_BYTES_MAX];
+                    let mut ahead = ReadBuf::new(&mut ahead);
+                    ready!(Pin::new(&mut self.stream).poll_read(cx, &mut ahead))?;
+                    if ahead.filled().is_empty() {
+                        return Poll::Ready(Ok(()));
+                    }
+                    self.frames.push(ahead.filled());
+                }
+            }
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let mut state = self.0.lock();
+        state.is_paused = false;
+        let awaits_ping_reply = state.frames.unanswered_pings > 0 && state.ping_reply_bytes > 0;
+        if state.is_write_blocked && !awaits_ping_reply {
+            // The next successful write wakes the task.
+            return Poll::Pending;
+        }
+        // Proposals need nothing more from the client, so they end. Only HTTP/2 can have more than one at a time.
+        let proposals_wait = state.collects && state.reading.poll_acquire(cx).is_pending();
+        let before = buf.filled().len();
+        let read = if proposals_wait { state.read_control(cx, buf) } else { state.read(cx, buf) };
+        state.ping_reply_bytes = state.ping_reply_bytes.saturating_sub(buf.filled().len() - before);
+        read
+    }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
@@ -245,6 +369,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.0.lock();
         // h2 flushes after each frame.
+        state.is_within_frame = false;
         if state.collects { Poll::Ready(Ok(())) } else { state.flush(cx) }
     }
 
@@ -264,6 +389,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
             let skipped = state.sent_ahead.min(data.iter().map(|part| part.len()).sum());
             state.sent_ahead -= skipped;
             return Poll::Ready(Ok(skipped));
+        }
+        state.is_within_frame = true;
+        if state.ping_bytes > 0 {
+            state.write_ping_up_to(PROBE_PING.len());
         }
         // A blocked write must reach the socket again, or reading would never resume.
         let may_hold = state.collects && !state.is_write_blocked;
@@ -389,6 +518,38 @@ mod tests {
         server.write_all(&pong).await.unwrap();
         server.sender().serve(async {}).await.unwrap();
         assert!(has_bytes(&mut client));
+    }
+
+    #[tokio::test]
+    async fn probes_never_split_a_frame() {
+        let (mut client, mut server, sender) = http2(100).await;
+        let probe = || {
+            sender.probe_http2(Duration::ZERO, &mut Context::from_waker(Waker::noop())).unwrap();
+        };
+        server.write_all(b"head").await.unwrap();
+        probe();
+        server.write_all(b"payload").await.unwrap();
+        server.flush().await.unwrap();
+        (0..PROBE_PING.len() + 3).for_each(|_| probe());
+        server.write_all(b"next").await.unwrap();
+        server.shutdown().await.unwrap();
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, [b"headpayload", PROBE_PING, PROBE_PING, b"next"].concat());
+    }
+
+    #[tokio::test]
+    async fn client_that_never_answers_gets_few_pings() {
+        let (mut client, mut server, sender) = http2(10_000).await;
+        let mut cx = Context::from_waker(Waker::noop());
+        for _ in 0..5000 {
+            sender.probe_http2(Duration::ZERO, &mut cx).unwrap();
+            tokio::task::yield_now().await;
+        }
+        server.shutdown().await.unwrap();
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, PROBE_PING.repeat(UNANSWERED_PINGS_MAX));
     }
 
     #[tokio::test]

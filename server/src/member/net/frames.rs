@@ -2,6 +2,7 @@
 //!
 //! - Empty DATA frames are left out. Some proxies send them. h2 ends a connection after 100, with all its watches.
 //! - HEADERS frames pass `authority`.
+//! - The replies to [`PROBE_PING`] are left out, because h2 has not sent that ping.
 
 use bytes::{Buf as _, BytesMut};
 use tokio::io::ReadBuf;
@@ -14,9 +15,28 @@ pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub(super) const FRAME_HEAD_BYTES: usize = 9;
 pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
+const PING: u8 = 6;
+const CONTINUATION: u8 = 9;
 const END_STREAM: u8 = 0x01;
+const ACK: u8 = 0x01;
 pub(super) const PADDED: u8 = 0x08;
 pub(super) const PRIORITY: u8 = 0x20;
+
+/// The ping with which `presence` probes a client, and the client's reply.
+pub(super) const PROBE_PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0presence";
+const PROBE_REPLY: &[u8] = b"\0\0\x08\x06\x01\0\0\0\0presence";
+/// The longest frame that [`Frames::take_control`] waits for. A cancellation has 13 bytes.
+pub(super) const CONTROL_BYTES_MAX: usize = 256;
+
+/// The result of [`Frames::take_control`].
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Control {
+    Taken,
+    /// More bytes must show what the next frame is.
+    Incomplete,
+    /// The next bytes belong to a request, or to a long frame.
+    Absent,
+}
 
 #[derive(Default)]
 pub(super) struct Frames {
@@ -26,6 +46,8 @@ pub(super) struct Frames {
     ready_bytes: usize,
     /// Bytes after the ready ones that need no change. `None` until the protocol is known.
     unchanged_bytes: Option<usize>,
+    /// The number of [`PROBE_PING`]s that have no reply yet.
+    pub(super) unanswered_pings: usize,
 }
 
 impl Frames {
@@ -67,6 +89,40 @@ impl Frames {
         self.ready_bytes -= len;
     }
 
+    /// Takes the next frame of HTTP/2 if that frame is short and no part of a request. Bytes that are ready come first.
+    pub(super) fn take_control(&mut self, buf: &mut ReadBuf<'_>) -> Control {
+        while self.ready_bytes == 0 {
+            if self.unchanged_bytes != Some(0) {
+                return Control::Absent;
+            }
+            let Some(&[a, b, c, kind, ..]) = self.received.first_chunk::<FRAME_HEAD_BYTES>() else {
+                return Control::Incomplete;
+            };
+            let frame_bytes = FRAME_HEAD_BYTES + u32::from_be_bytes([0, a, b, c]) as usize;
+            if matches!(kind, DATA | HEADERS | CONTINUATION) || frame_bytes > CONTROL_BYTES_MAX {
+                return Control::Absent;
+            }
+            if self.received.len() < frame_bytes {
+                return Control::Incomplete;
+            }
+            if !self.drop_probe_reply() {
+                self.ready_bytes = frame_bytes;
+            }
+        }
+        self.take(buf);
+        Control::Taken
+    }
+
+    /// Removes the first frame if it answers a probe, and returns whether it did.
+    fn drop_probe_reply(&mut self) -> bool {
+        let is_reply = self.unanswered_pings > 0 && self.received.starts_with(PROBE_REPLY);
+        if is_reply {
+            self.received.advance(PROBE_REPLY.len());
+            self.unanswered_pings -= 1;
+        }
+        is_reply
+    }
+
     /// Moves the end of the ready bytes behind the last complete frame with headers, and into any other frame.
     fn prepare(&mut self) {
         if self.unchanged_bytes.is_none() {
@@ -78,8 +134,8 @@ impl Frames {
                 false => Some(usize::MAX),
             };
         }
-        let unchanged_bytes = self.unchanged_bytes.get_or_insert_default();
         loop {
+            let unchanged_bytes = self.unchanged_bytes.get_or_insert_default();
             let passed = (self.received.len() - self.ready_bytes).min(*unchanged_bytes);
             self.ready_bytes += passed;
             *unchanged_bytes -= passed;
@@ -96,6 +152,15 @@ impl Frames {
                     return;
                 }
                 self.received.advance(FRAME_HEAD_BYTES);
+                continue;
+            }
+            if kind == PING && frame_bytes == PROBE_REPLY.len() && self.unanswered_pings > 0 {
+                if self.ready_bytes > 0 || self.received.len() < frame_bytes {
+                    return;
+                }
+                if !self.drop_probe_reply() {
+                    self.ready_bytes = frame_bytes;
+                }
                 continue;
             }
             // h2 refuses a frame that is too long. So its bytes need not wait here.
@@ -119,10 +184,11 @@ impl Frames {
 
 /// Returns the length of the first frame, if `bytes` show that it needs no repair.
 fn unchanged_frame_bytes(bytes: &[u8]) -> Option<usize> {
-    let &[a, b, c, kind, ..] = bytes.first_chunk::<FRAME_HEAD_BYTES>()?;
+    let &[a, b, c, kind, flags, ..] = bytes.first_chunk::<FRAME_HEAD_BYTES>()?;
     let frame_bytes = FRAME_HEAD_BYTES + u32::from_be_bytes([0, a, b, c]) as usize;
     let is_unchanged = match kind {
         DATA => frame_bytes > FRAME_HEAD_BYTES,
+        PING => flags & ACK == 0,
         HEADERS => {
             let frame = bytes.get(..frame_bytes)?;
             let mut repaired = BytesMut::from(frame);
@@ -147,7 +213,10 @@ mod tests {
 
     /// Returns what the server reads if the client sends `sent` in pieces of `piece_len`.
     fn read(sent: &[u8], piece_len: usize) -> Vec<u8> {
-        let mut frames = Frames::default();
+        read_through(&mut Frames::default(), sent, piece_len)
+    }
+
+    fn read_through(frames: &mut Frames, sent: &[u8], piece_len: usize) -> Vec<u8> {
         let mut read = Vec::new();
         for piece in sent.chunks(piece_len) {
             read.extend_from_slice(&piece[..frames.pass(piece)]);
@@ -169,6 +238,42 @@ mod tests {
         let sent = [PREFACE, &kept.join(&empty[..])].concat();
         for piece_len in 1..sent.len() {
             assert_eq!(read(&sent, piece_len), [PREFACE, &kept.concat()].concat());
+        }
+    }
+
+    #[test]
+    fn only_expected_replies_to_probes_are_left_out() {
+        let kept =
+            [frame(PING, ACK, b"12345678"), frame(DATA, 0, PROBE_REPLY), PROBE_PING.to_vec()];
+        let sent = [PREFACE, &kept.join(PROBE_REPLY), PROBE_REPLY].concat();
+        for piece_len in 1..sent.len() {
+            let mut frames = Frames { unanswered_pings: 2, ..Frames::default() };
+            let read = read_through(&mut frames, &sent, piece_len);
+            assert_eq!(read, [PREFACE, &kept.concat(), PROBE_REPLY].concat());
+            assert_eq!(frames.unanswered_pings, 0);
+        }
+    }
+
+    #[test]
+    fn control_frames_are_taken_up_to_the_next_request() {
+        const RST_STREAM: u8 = 3;
+        let reset = frame(RST_STREAM, 0, b"\0\0\0\x08");
+        let request = frame(HEADERS, 4, b"\x83");
+        let sent = [&reset, PROBE_REPLY, &reset, &request, &reset].concat();
+        for piece_len in 1..sent.len() {
+            let mut frames = Frames { unanswered_pings: 1, ..Frames::default() };
+            read_through(&mut frames, PREFACE, 100);
+            let mut taken = [0; 100];
+            let mut taken = ReadBuf::new(&mut taken);
+            for piece in sent.chunks(piece_len) {
+                frames.push(piece);
+                while frames.take_control(&mut taken) == Control::Taken {}
+            }
+            assert_eq!(frames.take_control(&mut taken), Control::Absent);
+            assert_eq!(taken.filled(), reset.repeat(2));
+            assert!(frames.is_ready());
+            frames.take(&mut taken);
+            assert_eq!(taken.filled()[2 * reset.len()..], [&request[..], &reset].concat());
         }
     }
 

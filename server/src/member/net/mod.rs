@@ -7,7 +7,7 @@
 //! - `client_memory` counts the memory that callers take, and `budget` bounds it, by default within the free
 //!   memory. `large_reads` lets large replies wait for it.
 //! - `intake` adds the memory of hyper, which `meter` estimates. `socket_memory` adds the kernel's buffers.
-//! - `client_stream` lets requests wait whose client does not read.
+//! - `client_stream` lets requests wait whose client does not read. `presence` finds out whether a client still waits.
 //! - `frames` and `authority` repair what h2 would refuse. `outbox` merges small writes.
 //! - `seldom` keeps the timers of a connection off the path of each message, and `prefix_first` spares it a copy.
 
@@ -24,6 +24,7 @@ mod listener;
 mod meter;
 mod outbox;
 mod prefix_first;
+mod presence;
 mod scheduler;
 mod seldom;
 mod socket_memory;
@@ -43,6 +44,7 @@ pub(crate) use listener::Stream;
 pub use listener::{ListenError, Listener};
 pub(crate) use outbox::COPY_SKEW_BYTES;
 pub(crate) use prefix_first::PrefixFirst;
+pub(crate) use presence::{HangUpWatch, Presence, SocketSender, confirm_caller};
 pub(crate) use quorate_transport::Connector;
 pub(crate) use scheduler::{Share, use_reserve};
 pub(crate) use seldom::seldom;

@@ -65,6 +65,12 @@ impl Outbox {
         Some(len)
     }
 
+    /// Adds a few bytes behind the waiting ones, even beyond the limit.
+    pub(super) fn append(&mut self, bytes: &[u8]) {
+        self.unsent.extend_from_slice(bytes);
+        self.pong_due = None;
+    }
+
     fn grow_to(&mut self, capacity: usize) {
         // Short copies are never slow.
         let skew = if capacity > SKEWED_BYTES_MIN { COPY_SKEW_BYTES } else { 0 };

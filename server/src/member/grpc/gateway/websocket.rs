@@ -181,6 +181,8 @@ async fn serve(api: Arc<Api>, call: Call, connection: Upgraded) {
     };
     let mut receive = pin!(receive);
     tokio::select! {
+        // If the client has left, its call must not run one step further, which could send a write.
+        biased;
         () = &mut receive => {}
         _ = send => drop(timeout(CLOSE_TIME_MAX, select(receive, pin!(account.stopping()))).await),
     }

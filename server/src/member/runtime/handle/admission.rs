@@ -15,6 +15,7 @@
 //! | any | `net::scheduler` | its connection's share of a client thread | a turn of each other connection |
 //! | any | its socket (`net::client_stream`) | its client to read, or the earlier writes of its connection | until those writes end |
 //! | a write under a quota | `api::quotas` | the quota's rate, or the outcome of writes near its limit | its deadline |
+//! | a write | `net::presence` | its connection to read a cancellation that may follow the write | 8 MiB of reading. After a half-close, a round trip |
 //! | a write | this module | its turn in the window | its deadline. Without any debt (`fair`), one write of each other connection |
 //! | a write | Raft | a leader, and a quorum | the request timeout. A flood adds at most a second |
 //! | a linearizable read | this module, and Raft | one of [`READS_MAX`] permits, and a round of heartbeats | the request timeout |
