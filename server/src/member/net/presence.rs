@@ -12,8 +12,8 @@
 //! up*: the connection has read all that has arrived, or all that it may read for now.
 //!
 //! A connection usually empties its socket before any of its calls runs, so the usual write does not wait. Otherwise the
-//! wait is short and cannot deadlock, because it never depends on the client: it ends with the first poll of the
-//! connection that reads nothing, and at the latest after [`CATCH_UP_BYTES_MAX`]. A waiting write holds its turn on the
+//! wait is short and cannot deadlock, because it never depends on the client: it ends once the connection finds its
+//! socket empty or stops reading, and at the latest after [`CATCH_UP_BYTES_MAX`]. A waiting write holds its turn on the
 //! connection, so the bound on a connection's proposals covers it. It holds nothing that other connections need.
 //!
 //! If the connection has read a cancellation or its own end, the call is dropped before it runs again:
@@ -43,6 +43,8 @@
 //! # What stays hidden
 //!
 //! - A cancellation behind a request that the member may not read yet, on a connection that stays open.
+//! - A cancellation or a close that did not fit into the socket of a frozen member, and is still on its way when the
+//!   member has emptied that socket. To wait for it would cost each bulk writer a round trip.
 //! - A close during the last [`PROBE_SILENCE`], [`HANG_UP_INTERVAL`] and round trip before the command leaves.
 //! - A close that a proxy has not passed on, or that the network has lost.
 
@@ -55,6 +57,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use rustix::io::ioctl_fionread;
 use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::sync::Notify;
@@ -67,6 +70,8 @@ use crate::platform;
 
 /// The most bytes that a connection reads while a write waits for it. A flood of reads may never empty the socket.
 const CATCH_UP_BYTES_MAX: u64 = 8 << 20;
+/// A poll that reads fewer bytes has not found a full socket, and saves the system call that looks for more.
+const BACKLOG_BYTES_MIN: u64 = 32 << 10;
 /// The time between two looks at a paused connection.
 const HANG_UP_INTERVAL: Duration = Duration::from_millis(10);
 /// A connection is probed once nothing has been written to it for this long, because any other write is a probe too.
@@ -139,19 +144,27 @@ impl Presence {
         let mut hang_up = HangUpWatch::default();
         let mut received_bytes = 0;
         let mut confirmed_bytes = 0;
+        let mut is_behind = false;
         poll_fn(|cx| {
             self.is_confirmed.store(false, Relaxed);
             if let Poll::Ready(end) = connection.as_mut().poll(cx) {
                 return Poll::Ready(Some(end));
             }
 
-            // tokio also refuses a read once the task has used up its budget, so the socket only seems to be empty then.
             let before = std::mem::replace(&mut received_bytes, intake.received_bytes());
-            let is_behind =
-                received_bytes > before && !(intake.is_drained() && has_budget_remaining());
-            if is_behind {
-                // Only another poll can confirm, and a connection that has just been paused would get none.
-                cx.waker().wake_by_ref();
+            let read_bytes = received_bytes - before;
+            // tokio also refuses a read once the task has used up its budget, so the socket only seems to be empty then.
+            if (read_bytes > 0 || is_behind) && intake.is_drained() && has_budget_remaining() {
+                // After a short read, tokio waits for the next event of the socket. But if the socket was full, the
+                // client's kernel has been sending the rest of a backlog meanwhile. The event of those bytes wakes the task.
+                let may_have_backlog = is_behind || read_bytes >= BACKLOG_BYTES_MIN;
+                is_behind = may_have_backlog && sender.has_unread_bytes();
+            } else {
+                is_behind = read_bytes > 0;
+                if is_behind {
+                    // Only another poll can confirm, and a connection that has just been paused would get none.
+                    cx.waker().wake_by_ref();
+                }
             }
 
             // The end of the connection may hide behind unread bytes. Look for it before any write goes on.
@@ -213,6 +226,14 @@ impl SocketSender {
             // A write to a closed Unix socket fails at once.
             Either::Right(_) => true,
         })
+    }
+
+    fn has_unread_bytes(&self) -> bool {
+        let unread_bytes = self.with_socket(|socket| match socket {
+            Either::Left(tcp) => ioctl_fionread(tcp),
+            Either::Right(unix) => ioctl_fionread(unix),
+        });
+        unread_bytes.is_ok_and(|bytes| bytes > 0)
     }
 
     /// Asks only for the events that tokio has collected, so it needs no system call.
