@@ -7,7 +7,7 @@
 //! - `client_memory` and `call_memory` count the memory that callers take, and `budget` bounds it, by default within the free
 //!   memory. `turn` lets large responses wait for it, and `outflow` passes them on as their sockets have room.
 //! - `intake` adds the memory of hyper, which `meter` estimates. `socket_memory` adds the kernel's buffers.
-//! - `client_stream` lets requests wait whose client does not read.
+//! - `client_stream` lets requests wait whose client does not read. `presence` finds out whether a client still waits.
 //! - `frames` and `authority` repair what h2 would refuse. `outbox` merges small writes.
 //! - `seldom` keeps the timers of a connection off the path of each message, and `prefix_first` spares it a copy.
 
@@ -25,6 +25,7 @@ mod meter;
 mod outbox;
 mod outflow;
 mod prefix_first;
+mod presence;
 mod scheduler;
 mod seldom;
 mod socket_memory;
@@ -46,6 +47,7 @@ pub use listener::{ListenError, Listener};
 pub(crate) use outbox::COPY_SKEW_BYTES;
 pub(crate) use outflow::{Flow, Outflow};
 pub(crate) use prefix_first::PrefixFirst;
+pub(crate) use presence::{HangUpWatch, Presence, SocketSender, confirm_caller};
 pub(crate) use quorate_transport::Connector;
 pub(crate) use scheduler::{Share, use_reserve};
 pub(crate) use seldom::seldom;
