@@ -110,6 +110,22 @@ pub(crate) struct Held {
     amount: Amount,
 }
 
+/// Counts a proposal in [`Flags::waiting_proposals`], until it has its turn or its call ends.
+struct WaitingProposal<'a>(&'a Flags);
+
+impl<'a> WaitingProposal<'a> {
+    fn new(flags: &'a Flags) -> Self {
+        flags.waiting_proposals.fetch_add(1, Relaxed);
+        Self(flags)
+    }
+}
+
+impl Drop for WaitingProposal<'_> {
+    fn drop(&mut self) {
+        self.0.waiting_proposals.fetch_sub(1, Relaxed);
+    }
+}
+
 /// A piece of a reply, with a value that lives until the piece is sent.
 struct Unsent<T>(Bytes, T);
 
@@ -411,7 +427,12 @@ impl Account {
     /// Waits for the turn of a proposal, which ends when the permit is dropped.
     pub(crate) async fn turn(&self, bytes: usize) -> OwnedSemaphorePermit {
         let Turns { proposals, proposal_bytes_max, .. } = &self.owner.turns;
-        let turn = Arc::clone(proposals).acquire_many_owned(bytes.min(*proposal_bytes_max) as u32);
+        let permits = bytes.min(*proposal_bytes_max) as u32;
+        if let Ok(turn) = Arc::clone(proposals).try_acquire_many_owned(permits) {
+            return turn;
+        }
+        let _waiting = WaitingProposal::new(&self.owner.flags);
+        let turn = Arc::clone(proposals).acquire_many_owned(permits);
         turn.await.expect("the semaphore is never closed")
     }
 

@@ -27,7 +27,7 @@ mod turns;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 use tokio::sync::oneshot;
 
@@ -83,6 +83,8 @@ pub(super) struct Flags {
     pub(super) queued_bytes: AtomicU64,
     /// Responses wait in the socket, or before a full socket.
     pub(super) has_backlog: AtomicBool,
+    /// The proposals that wait for earlier ones of this connection. Meanwhile the member does not read the connection.
+    pub(super) waiting_proposals: AtomicUsize,
 }
 
 /// Memory on one account, except for turns.
@@ -130,7 +132,13 @@ impl Connection {
 
     /// Returns whether only the client delays a response. A wait for a turn, the disk or a leader does not count.
     fn has_ready_bytes(&self) -> bool {
-        self.held.pieces > 0 || self.flags.has_backlog.load(Relaxed)
+        let waits_for_window = self.held.pieces > 0 && !self.is_paused();
+        waits_for_window || self.flags.has_backlog.load(Relaxed)
+    }
+
+    /// Returns whether the member does not read the connection, and so cannot see the client open its HTTP/2 windows.
+    fn is_paused(&self) -> bool {
+        self.flags.waiting_proposals.load(Relaxed) > 0
     }
 }
 

@@ -65,6 +65,19 @@ fn client_that_is_stuck_longest_is_closed_before_a_larger_one() {
 }
 
 #[test]
+fn closed_window_does_not_count_while_the_member_does_not_read() {
+    let mut budget = Budget::new(16 * MIB);
+    let flags = Arc::new(Flags::default());
+    let id = budget.open(Arc::clone(&flags), oneshot::channel().0);
+    budget.change(id, Amount::default(), Amount { pieces: 1, ..Amount::default() });
+    for (waiting_proposals, has_stopped) in [(1, false), (0, true)] {
+        flags.waiting_proposals.store(waiting_proposals, Relaxed);
+        stop(&mut budget, &[]);
+        assert_eq!(budget.connections[&id].pace.has_stopped(), has_stopped);
+    }
+}
+
+#[test]
 fn newcomer_displaces_smaller_strangers() {
     for standing in [Standing::Unused, Standing::Anonymous] {
         let mut budget = Budget::for_probes(MIB, MIB / 8);
