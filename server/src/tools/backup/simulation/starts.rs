@@ -70,9 +70,7 @@ impl Model<'_> {
             Some(later.cluster) == source.cluster && later.last().revision <= restored.revision;
         let time_ms = |backup: &Object| backup.reading.time_ms.max(backup.span.to_ms);
         let is_hidden = match file {
-            Some(file) if is_plain(file) && is_plain(later) => {
-                time_ms(later) <= time_ms(file) || self.look_concurrent(file, later)
-            }
+            Some(file) if is_plain(file) && is_plain(later) => time_ms(later) <= time_ms(file),
             _ if !file.is_some_and(is_plain) && !is_plain(later) => false,
             // An archiver records when it saw a revision, which may be `LAG_MS` after the commit. So if one of the two
             // backups is an archive, the manual promises to notice only a rollback that their times show by more.
@@ -84,19 +82,6 @@ impl Model<'_> {
             }
         };
         went_back && is_hidden
-    }
-
-    /// Whether two snapshots have the times of two saves that ran at once.
-    ///
-    /// The save with the older state may then get its response last, by up to `LAG_MS`, while the other save still
-    /// uploads. That is no rollback, and must not stop a start. But if the saver's clock is behind the store's clock,
-    /// each upload seems slow. Two saves within `LAG_MS` and with a rollback between them then leave exactly those times.
-    fn look_concurrent(&self, first: &Object, second: &Object) -> bool {
-        let stored = self.shared.store.objects.borrow();
-        let seems_uploading =
-            |location: &String| second.reading.time_ms <= stored[location].stored_ms;
-        let is_close = second.reading.time_ms <= first.reading.time_ms + LAG_MS;
-        is_close && first.snapshot.as_ref().is_some_and(seems_uploading)
     }
 
     /// Returns a backup that shows the original alive after a drill began.

@@ -9,9 +9,7 @@
 //! person. So each rule here can only add a [`Doubt`]. The header of `tools::backup` explains each doubt.
 //!
 //! One limit remains. If a cluster without an archive is rolled back under the same ID, only the times of its snapshots
-//! show that. A wrong clock can hide the rollback, and the choice is then the abandoned, higher revision. That includes
-//! a saver's clock that is only behind the store's clock, if the two snapshots are at most 5 s apart: they then have the
-//! times of two saves that ran at once.
+//! show that. A wrong clock can hide the rollback, and the choice is then the abandoned, higher revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

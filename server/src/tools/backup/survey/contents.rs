@@ -125,18 +125,20 @@ impl Backup {
     ///
     /// The two writers may have run on machines whose clocks differ. For two snapshots, the upload times help, because
     /// both come from the one clock of the store. Any other pair must differ by more than the allowed delay.
+    ///
+    /// Two snapshots get no such allowance. If two saves run at once, the save with the older state may get its
+    /// response last, and then looks like a save after a rollback. No stored time tells the two cases apart. The first
+    /// upload seems to last beyond the second save also if the saver's clock is behind the store's clock, or if the
+    /// target was copied. So both cases count as later. That is safe, because a later backup can only add a doubt, and
+    /// the cluster's next snapshot ends a needless one. Excusing both would restore an abandoned history instead.
     pub(super) fn is_later_than(&self, other: &Self, other_ms: i64) -> bool {
         match (self.stamp, other.stamp) {
             (Stamp::Stored(stored_ms), Stamp::Stored(other_stored_ms)) => {
-                let lead_ms = self.to_ms - other_ms;
                 // The saver's clock was ahead if the store had this snapshot before its claimed time, and also before
                 // the other snapshot. The second fact alone proves nothing, because copying a target uploads the
                 // objects in any order. But copying never gives an upload time before the save.
                 let is_skew = stored_ms < self.to_ms && stored_ms < other_stored_ms;
-                // Two saves may run at once, and the save with the older state may get its response last. So a small
-                // lead counts only if the other snapshot was already stored when this one began.
-                let has_overlapped = lead_ms <= DELAY_MS_MAX && self.to_ms <= other_stored_ms;
-                lead_ms > 0 && !is_skew && !has_overlapped
+                self.to_ms > other_ms && !is_skew
             }
             (Stamp::Confirmed(confirmed_ms), _) => confirmed_ms > other_ms + DELAY_MS_MAX,
             _ => self.to_ms > other_ms + DELAY_MS_MAX,

@@ -82,9 +82,20 @@ fn store_tells_a_rollback_from_skew() {
     let higher = |stored_ms| shifted(snapshot(1, 9, 1), 0, stored_ms);
     assert_eq!(outcome(&[higher(10), lower(300, 310)], &[]), "Diverged 1-9 1-5");
     assert_eq!(outcome(&[higher(10), lower(90_000, -5000)], &[]), "1-9", "a clock is ahead");
-    assert_eq!(outcome(&[higher(2000), lower(30, 2100)], &[]), "1-9", "both saves ran at once");
-    let copied = [higher(100_010), lower(90_000, 100_000)];
-    assert_eq!(outcome(&copied, &[]), "Diverged 1-9 1-5", "a copy has any order");
+    for saved_ms in [300, 90_000] {
+        let copied = [higher(100_010), lower(saved_ms, 100_000)];
+        assert_eq!(outcome(&copied, &[]), "Diverged 1-9 1-5", "a copy has any order");
+    }
+}
+
+/// A rollback leaves the same times if the saver's clock is 2 s behind the store's clock.
+#[test]
+fn concurrent_saves_in_reverse_order_are_a_doubt_until_the_next_save() {
+    let mut backups =
+        vec![shifted(snapshot(1, 9, 1), 0, 2000), shifted(snapshot(1, 5, 1), 300, 2300)];
+    assert_eq!(outcome(&backups, &[]), "Diverged 1-9 1-5");
+    backups.push(Backup { name: "next".to_owned(), ..snapshot(1, 9, 2) });
+    assert_eq!(outcome(&backups, &[]), "next");
 }
 
 #[test]
