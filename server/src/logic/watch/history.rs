@@ -263,6 +263,9 @@ impl State {
         } else if let Some(last_main) = last_main
             && responses.withholds(events.iter().copied(), watcher.filter)
         {
+            // The cache may drop this batch while the stream waits for memory. The next pull must then scan at once, or newer
+            // events of other watchers would use up that memory, again and again.
+            stream.is_history_next = true;
             if last_from == 0 {
                 return;
             }

@@ -85,6 +85,7 @@ struct Owner {
     connection: u64,
     /// The user that the connection has last proved to be.
     user: AtomicU64,
+    sent_bytes: AtomicU64,
     /// The socket has so many responses that a tight send pool gives it no more.
     is_backed_up: AtomicBool,
     /// Signals the end of that state.
@@ -226,6 +227,7 @@ impl ClientMemory {
             turns: Turns::within(self.assured_bytes()),
             connection: NEXT_CONNECTION.fetch_add(1, Relaxed),
             user: AtomicU64::default(),
+            sent_bytes: AtomicU64::default(),
             is_backed_up: AtomicBool::default(),
             drained: Notify::new(),
             stop: CancellationToken::new(),
@@ -331,18 +333,19 @@ impl Account {
     }
 
     pub(super) fn note_sent(&self, bytes: usize) {
-        self.owner.flags.sent_bytes.fetch_add(bytes as u64, Relaxed);
+        self.owner.sent_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
     /// Returns the bytes that the socket has taken.
     pub(super) fn sent_bytes(&self) -> u64 {
-        self.owner.flags.sent_bytes.load(Relaxed)
+        self.owner.sent_bytes.load(Relaxed)
     }
 
     /// Notes the responses that wait in the socket. Returns whether they hold the next ones back.
     pub(super) fn note_backlog(&self, backlog: Backlog) -> bool {
         let Owner { flags, is_backed_up, drained, .. } = &*self.owner;
-        flags.queued_bytes.store(backlog.queued_bytes as u64, Relaxed);
+        let taken_bytes = self.sent_bytes().saturating_sub(backlog.queued_bytes as u64);
+        flags.taken_bytes.store(taken_bytes, Relaxed);
         // A few bytes are always on their way over a far link. Many unacknowledged bytes may also mean a dead host.
         let has_waiting_bytes = backlog.unsent_bytes > 0 || backlog.queued_bytes >= BACKLOG_BYTES;
         flags.has_backlog.store(backlog.is_write_blocked || has_waiting_bytes, Relaxed);

@@ -9,10 +9,11 @@
 //!
 //! `presence` probes a paused connection with pings. The client owes a reply to each, but cannot send it, because the
 //! member does not read. A client stops reading when it owes too many replies: h2 after one, and gRPC for Go after 50
-//! or more. If responses then fill the socket, each side waits for the other to read. Two rules prevent that deadlock:
+//! or more. If responses then fill the socket, each side waits for the other to read. Three rules prevent that deadlock:
 //!
 //! - Each probe is only one byte of a ping, and at most [`UNANSWERED_PINGS_MAX`] pings have no reply.
 //! - While a ping has no reply, a full socket does not stop the reading, for at most [`PING_REPLY_BYTES_MAX`].
+//! - Meanwhile, the client's own pings bypass h2, which would stop reading too until it had written their replies.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -279,6 +280,13 @@ impl<S: AsyncWrite + Unpin> State<S> {
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
+    /// Writes the rest of a probe, so that another frame may follow.
+    fn finish_ping(&mut self) {
+        if self.ping_bytes > 0 {
+            self.write_ping_up_to(PROBE_PING.len());
+        }
+    }
+
     fn write_ping_up_to(&mut self, end: usize) {
         self.outbox.append(&PROBE_PING[self.ping_bytes..end]);
         self.ping_bytes = end % PROBE_PING.len();
@@ -348,6 +356,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
             // The next successful write wakes the task.
             return Poll::Pending;
         }
+        state.frames.answers_pings = state.is_write_blocked;
         // Proposals need nothing more from the client, so they end. Only HTTP/2 can have more than one at a time.
         let proposals_wait = state.collects && state.reading.poll_acquire(cx).is_pending();
         let before = buf.filled().len();
@@ -370,6 +379,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         let mut state = self.0.lock();
         // h2 flushes after each frame.
         state.is_within_frame = false;
+        if !state.frames.owed_replies.is_empty() {
+            state.finish_ping();
+            let replies = std::mem::take(&mut state.frames.owed_replies);
+            state.outbox.append(&replies);
+        }
         if state.collects { Poll::Ready(Ok(())) } else { state.flush(cx) }
     }
 
@@ -391,9 +405,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
             return Poll::Ready(Ok(skipped));
         }
         state.is_within_frame = true;
-        if state.ping_bytes > 0 {
-            state.write_ping_up_to(PROBE_PING.len());
-        }
+        state.finish_ping();
         // A blocked write must reach the socket again, or reading would never resume.
         let may_hold = state.collects && !state.is_write_blocked;
         match may_hold.then(|| state.outbox.hold(data)).flatten() {

@@ -3,6 +3,7 @@
 //! - Empty DATA frames are left out. Some proxies send them. h2 ends a connection after 100, with all its watches.
 //! - HEADERS frames pass `authority`.
 //! - The replies to [`PROBE_PING`] are left out, because h2 has not sent that ping.
+//! - The client's own pings are left out while h2 could not write their replies. `client_stream` has the reason.
 
 use bytes::{Buf as _, BytesMut};
 use tokio::io::ReadBuf;
@@ -25,6 +26,8 @@ pub(super) const PRIORITY: u8 = 0x20;
 /// The ping with which `presence` probes a client, and the client's reply.
 pub(super) const PROBE_PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0presence";
 const PROBE_REPLY: &[u8] = b"\0\0\x08\x06\x01\0\0\0\0presence";
+/// The most bytes in [`Frames::owed_replies`]. An ordinary client has one or two pings without a reply.
+const OWED_BYTES_MAX: usize = 16 * PROBE_REPLY.len();
 /// The longest frame that [`Frames::take_control`] waits for. A cancellation has 13 bytes.
 pub(super) const CONTROL_BYTES_MAX: usize = 256;
 
@@ -48,6 +51,9 @@ pub(super) struct Frames {
     unchanged_bytes: Option<usize>,
     /// The number of [`PROBE_PING`]s that have no reply yet.
     pub(super) unanswered_pings: usize,
+    /// Whether the client's pings get their replies in `owed_replies`, and not from h2.
+    pub(super) answers_pings: bool,
+    pub(super) owed_replies: Vec<u8>,
 }
 
 impl Frames {
@@ -59,6 +65,7 @@ impl Frames {
     pub(super) fn pass(&mut self, received: &[u8]) -> usize {
         let mut rest = received;
         while self.received.is_empty()
+            && !self.answers_pings
             && let Some(unchanged_bytes) = &mut self.unchanged_bytes
         {
             let passed = rest.len().min(*unchanged_bytes);
@@ -105,7 +112,7 @@ impl Frames {
             if self.received.len() < frame_bytes {
                 return Control::Incomplete;
             }
-            if !self.drop_probe_reply() {
+            if !self.intercept_ping() {
                 self.ready_bytes = frame_bytes;
             }
         }
@@ -113,14 +120,19 @@ impl Frames {
         Control::Taken
     }
 
-    /// Removes the first frame if it answers a probe, and returns whether it did.
-    fn drop_probe_reply(&mut self) -> bool {
-        let is_reply = self.unanswered_pings > 0 && self.received.starts_with(PROBE_REPLY);
-        if is_reply {
-            self.received.advance(PROBE_REPLY.len());
+    /// Removes the first frame, which is complete, if it is a ping that h2 must not see. Returns whether it did.
+    fn intercept_ping(&mut self) -> bool {
+        let may_owe = self.answers_pings && self.owed_replies.len() < OWED_BYTES_MAX;
+        if self.unanswered_pings > 0 && self.received.starts_with(PROBE_REPLY) {
             self.unanswered_pings -= 1;
+        } else if may_owe && self.received.starts_with(&PROBE_PING[..FRAME_HEAD_BYTES]) {
+            self.owed_replies.extend_from_slice(&PROBE_REPLY[..FRAME_HEAD_BYTES]);
+            self.owed_replies.extend_from_slice(&self.received[FRAME_HEAD_BYTES..PROBE_PING.len()]);
+        } else {
+            return false;
         }
-        is_reply
+        self.received.advance(PROBE_PING.len());
+        true
     }
 
     /// Moves the end of the ready bytes behind the last complete frame with headers, and into any other frame.
@@ -158,7 +170,7 @@ impl Frames {
                 if self.ready_bytes > 0 || self.received.len() < frame_bytes {
                     return;
                 }
-                if !self.drop_probe_reply() {
+                if !self.intercept_ping() {
                     self.ready_bytes = frame_bytes;
                 }
                 continue;
@@ -320,6 +332,21 @@ mod tests {
     fn bytes_of_too_long_frame_do_not_wait() {
         let begin = [PREFACE, b"\xff\xff\xff\x01\x04\0\0\0\x01\x83"].concat();
         assert_eq!(read(&begin, 1000), begin);
+    }
+
+    #[test]
+    fn ping_gets_its_reply_without_h2_while_the_socket_is_full() {
+        let data = frame(DATA, 0, b"put");
+        let sent = [PREFACE, &data, b"\0\0\x08\x06\0\0\0\0\x0012345678", &data].concat();
+        for piece_len in 1..sent.len() {
+            let mut frames =
+                Frames { unanswered_pings: 1, answers_pings: true, ..Frames::default() };
+            assert_eq!(
+                read_through(&mut frames, &sent, piece_len),
+                [PREFACE, &data, &data].concat()
+            );
+            assert_eq!(frames.owed_replies, b"\0\0\x08\x06\x01\0\0\0\x0012345678");
+        }
     }
 
     #[test]

@@ -53,7 +53,7 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -86,7 +86,7 @@ tokio::task_local! {
 /// The [`Sender`] of a TCP or Unix socket.
 pub(crate) type SocketSender = Sender<Metered<Decrypted>>;
 
-/// Tells the writes of one connection whether their client still waits. A connection and its calls share one thread.
+/// Tells the writes of one connection whether their client still waits.
 #[derive(Default)]
 pub(crate) struct Presence {
     /// The last poll of the connection has caught up, without a doubt. False during a poll, and after the last one.
@@ -111,8 +111,13 @@ pub(crate) async fn confirm_caller() {
         (!presence.is_confirmed.load(Relaxed)).then(|| Arc::clone(presence))
     };
     let Ok(Some(presence)) = PRESENCE.try_with(unconfirmed) else { return };
-    presence.is_awaited.store(true, Relaxed);
-    presence.confirmation.notified().await;
+    // A program that calls `Listener::serve` may run the connection on another thread. In this order, that thread either
+    // sees the waiting write, or has confirmed before the second check.
+    let confirmation = presence.confirmation.notified();
+    presence.is_awaited.store(true, SeqCst);
+    if !presence.is_confirmed.load(SeqCst) {
+        confirmation.await;
+    }
 }
 
 impl Presence {
@@ -182,9 +187,8 @@ impl Presence {
             let has_read_enough = received_bytes - confirmed_bytes >= CATCH_UP_BYTES_MAX;
             if (!is_behind || has_read_enough) && !self.is_doubtful.load(Relaxed) {
                 confirmed_bytes = received_bytes;
-                self.is_confirmed.store(!is_behind, Relaxed);
-                if self.is_awaited() {
-                    self.is_awaited.store(false, Relaxed);
+                self.is_confirmed.store(!is_behind, SeqCst);
+                if self.is_awaited.swap(false, SeqCst) {
                     self.confirmation.notify_waiters();
                 }
             }

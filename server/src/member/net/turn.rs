@@ -141,8 +141,18 @@ async fn renewing_pins<T>(memory: &CallMemory, wait: impl Future<Output = T>) ->
 }
 
 /// Waits until the current call may read `bytes` for the next piece of its reply.
+///
+/// A small piece waits only for its own socket, so a get never queues behind the lists of its connection or of others.
 pub(crate) async fn wait_for_read_turn(bytes: usize) {
-    wait_for_unmeasured_read_turn(bytes, bytes).await;
+    let memory = CallMemory::current();
+    let account = memory.account();
+    if bytes > account.small_bytes() {
+        return wait_for_unmeasured_read_turn(bytes, bytes).await;
+    }
+    memory.set_turn(None);
+    if account.is_held_back() {
+        account.socket_drained().await;
+    }
 }
 
 /// As [`wait_for_read_turn`], for a piece that usually has `usual_bytes`, and at most `bytes_max`. Call [`fit_read_turn`] after

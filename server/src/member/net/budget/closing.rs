@@ -6,7 +6,7 @@
 //! ones displace a client that does real work. So the connections form groups by their [`Standing`], and the first group
 //! that holds more than a quarter of the budget loses a connection. Within the group, or among all connections if there
 //! is no such group, the victim is the stopped client that has been stuck longest. If no client has stopped, the
-//! victim is the largest one. The responses of a client that reads count neither for its size nor for its group.
+//! victim is the largest one. The turns of a client that reads count neither for its size nor for its group.
 //!
 //! An evicted connection frees its memory only once its tasks have run. In a burst, each connection could take the place
 //! of the one before, and all would hold their memory at once. So while evicted connections hold more than the budget,
@@ -72,19 +72,19 @@ impl Connection {
 
     /// Returns the bytes of the connection in a pool. A value that it shares with other connections counts in full.
     fn pool_bytes(&self, pool: Pool) -> usize {
-        let socket_bytes = if pool == Pool::Send { self.held.socket_bytes } else { 0 };
+        let socket_bytes = if pool == Pool::Send { self.turns.socket_bytes } else { 0 };
         self.turns.bytes(pool) + socket_bytes
     }
 
     fn all_bytes(&self) -> usize {
-        self.held.bytes + self.pool_bytes(Pool::Read) + self.pool_bytes(Pool::Send)
+        self.own_bytes() + self.pool_bytes(Pool::Read) + self.pool_bytes(Pool::Send)
     }
 
     /// Orders connections so that the greatest is closed first.
     fn rank(&self, now_ms: u64, usual_bytes: usize) -> impl Ord {
         let stuck_longest = self.has_stopped(now_ms).then_some(Reverse(self.pace.stuck_since_ms));
         let small_bytes = if self.held.requests == 0 { SMALL_BYTES_MAX } else { usual_bytes };
-        (stuck_longest, self.held.bytes.max(small_bytes), Reverse(self.used_at))
+        (stuck_longest, self.own_bytes().max(small_bytes), Reverse(self.used_at))
     }
 }
 
@@ -94,7 +94,7 @@ impl Budget {
     /// Together they may keep an eighth of the pool, because any waiting response gets its turn beside that much. So a
     /// single client that pauses, or a busy connection with one unread stream, outlasts a flood of other clients.
     pub(super) fn close_stopped(&mut self, pool: Pool) {
-        if !self.pools.has_waiters_in(pool) {
+        if !self.is_short_of(pool) {
             return;
         }
         let mut stopped: Vec<(u64, &Connection)> = self
@@ -112,7 +112,7 @@ impl Budget {
 
         let mut stopped_bytes: usize = victims.iter().map(|(_, bytes)| bytes).sum();
         for (id, bytes) in victims {
-            if !self.pools.has_waiters_in(pool) || stopped_bytes <= self.pool_bytes_max(pool) / 8 {
+            if !self.is_short_of(pool) || stopped_bytes <= self.pool_bytes_max(pool) / 8 {
                 break;
             }
             stopped_bytes -= bytes;
@@ -135,7 +135,7 @@ impl Budget {
         let mut group_bytes = [0; Standing::Known as usize + 1];
         for connection in self.connections.values() {
             let has_stopped = connection.has_stopped(self.now_ms);
-            let bytes = if has_stopped { connection.all_bytes() } else { connection.held.bytes };
+            let bytes = if has_stopped { connection.all_bytes() } else { connection.own_bytes() };
             group_bytes[connection.standing() as usize] += bytes;
         }
         let losing = [Standing::Unused, Standing::Idle, Standing::Anonymous]

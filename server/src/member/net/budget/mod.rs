@@ -48,8 +48,9 @@ pub(super) struct Budget {
     elastic: Option<Elastic>,
     /// Set for a metrics listener: the size that an ordinary request may reach, with its response.
     usual_bytes: Option<usize>,
-    /// The sums of [`Amount::bytes`] and of [`Amount::requests`].
+    /// The sum of [`Connection::own_bytes`].
     bytes: usize,
+    /// The sum of [`Amount::requests`].
     requests: usize,
     pools: Pools,
     pressure: Arc<Pressure>,
@@ -77,10 +78,8 @@ pub(super) struct Flags {
     /// The caller has shown a valid certificate or token.
     pub(super) has_credential: AtomicBool,
     pub(super) is_evicted: AtomicBool,
-    /// All bytes that the socket has taken.
-    pub(super) sent_bytes: AtomicU64,
-    /// The part of `sent_bytes` that was still in the socket at its last measurement.
-    pub(super) queued_bytes: AtomicU64,
+    /// The bytes of responses that had left the socket at its last measurement.
+    pub(super) taken_bytes: AtomicU64,
     /// Responses wait in the socket, or before a full socket.
     pub(super) has_backlog: AtomicBool,
     /// The proposals that wait for earlier ones of this connection. Meanwhile the member does not read the connection.
@@ -92,7 +91,7 @@ pub(super) struct Flags {
 pub(super) struct Amount {
     /// Memory that cannot wait for a turn: connections, requests, watchers and small responses.
     pub(super) bytes: usize,
-    /// Responses in the socket and in the write buffers before it. They count for [`Pool::Send`].
+    /// Responses in the socket and in the write buffers before it. They count for [`Pool::Send`] if they have had a turn.
     pub(super) socket_bytes: usize,
     /// Open requests, and pieces of replies that wait for the client.
     pub(super) requests: usize,
@@ -125,9 +124,14 @@ pub(super) enum Activity {
 }
 
 impl Connection {
+    /// Returns the memory that no turn covers. The client has caused it, and may be closed for it.
+    fn own_bytes(&self) -> usize {
+        self.held.bytes + self.held.socket_bytes - self.turns.socket_bytes
+    }
+
     /// Returns the bytes of responses that have left the member.
     fn taken_bytes(&self) -> u64 {
-        self.flags.sent_bytes.load(Relaxed).saturating_sub(self.flags.queued_bytes.load(Relaxed))
+        self.flags.taken_bytes.load(Relaxed)
     }
 
     /// Returns whether only the client delays a response. A wait for a turn, the disk or a leader does not count.
@@ -309,6 +313,7 @@ impl Budget {
         let Some(connection) = self.connections.get_mut(&id) else {
             return self.change_evicted(id, old.bytes, new.bytes);
         };
+        self.bytes -= connection.own_bytes();
         let held = &mut connection.held;
         held.requests = held.requests + new.requests - old.requests;
         held.calls = held.calls + new.calls - old.calls;
@@ -322,9 +327,11 @@ impl Budget {
             self.clock += 1;
             connection.used_at = self.clock;
         }
-        self.bytes = self.bytes + added_bytes - old.bytes;
+        if new.socket_bytes != old.socket_bytes {
+            self.pools.count_socket(connection, self.pressure.is_tight(Pool::Send));
+        }
+        self.bytes += connection.own_bytes();
         self.requests = self.requests + new.requests - old.requests;
-        self.pools.socket_bytes = self.pools.socket_bytes + new.socket_bytes - old.socket_bytes;
 
         if self.evicted.outruns(connection, self.bytes_max) {
             self.evict(id);
@@ -340,9 +347,8 @@ impl Budget {
 
     fn remove(&mut self, id: u64) -> Option<Connection> {
         let removed = self.connections.remove(&id)?;
-        self.bytes -= removed.held.bytes;
+        self.bytes -= removed.own_bytes();
         self.requests -= removed.held.requests;
-        self.pools.socket_bytes -= removed.held.socket_bytes;
         self.pools.end_all(&removed.turns);
         Some(removed)
     }

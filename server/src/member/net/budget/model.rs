@@ -205,7 +205,7 @@ impl Client {
             let taken_bytes = self.read_bytes.min(self.socket_bytes);
             self.socket_bytes -= taken_bytes;
             self.read_bytes = (self.read_bytes - taken_bytes).min(self.window_step_bytes);
-            self.flags.sent_bytes.fetch_add(taken_bytes as u64, Relaxed);
+            self.flags.taken_bytes.fetch_add(taken_bytes as u64, Relaxed);
         }
     }
 

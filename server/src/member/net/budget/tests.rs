@@ -77,6 +77,21 @@ fn closed_window_does_not_count_while_the_member_does_not_read() {
     }
 }
 
+/// Each stranger pipelines tiny requests and reads nothing, and none lives long enough to count as stopped.
+#[test]
+fn sockets_that_fill_without_turns_neither_fill_the_pool_nor_displace_a_client() {
+    let mut budget = Budget::new(64 * MIB);
+    let client = open(&mut budget, Standing::Known, 2 * MIB);
+    for _ in 0..1000 {
+        let id = budget.open(Arc::default(), oneshot::channel().0);
+        let full =
+            Amount { bytes: 40 << 10, socket_bytes: 420 << 10, requests: 1, calls: 0, pieces: 1 };
+        budget.change(id, Amount::default(), full);
+        assert!(budget.pools.bytes(Pool::Send) < 9 * MIB);
+    }
+    assert!(!is_evicted(&client));
+}
+
 #[test]
 fn newcomer_displaces_smaller_strangers() {
     for standing in [Standing::Unused, Standing::Anonymous] {

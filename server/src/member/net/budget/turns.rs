@@ -16,6 +16,8 @@
 //! - A response moves to its socket in small slices, each after the socket has sent the one before. So a client
 //!   that is slow or has stopped holds a few slices, and not a full socket.
 //! - A connection that has several turns already gets no more, so one client with many calls cannot hold the pool.
+//! - The send pool counts only those new bytes of a socket that have had a turn. Otherwise a stranger could fill it with the
+//!   replies to pings or tiny requests, and so bypass the queue. Such bytes count like requests instead.
 //!
 //! # Why no response waits for ever
 //!
@@ -28,14 +30,16 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use tokio::sync::oneshot;
 
-use super::pace::LAG_MS_MAX;
+use super::pace::{BYTES_PER_SECOND_MIN, LAG_MS_MAX};
 use super::{Budget, Connection};
 use crate::member::fair::{Client, FairQueue, Ticket};
 
 /// While the send pool is tight, a socket with so many unsent bytes gets no more. A slice then has at most this size.
 pub(in crate::member::net) const BACKLOG_BYTES: usize = 16 << 10;
-/// The largest slice while the send pool is not tight.
-const SLICE_BYTES_MAX: usize = 1 << 20;
+/// The largest slice while the send pool is not tight. The usual piece of a list fits.
+const SLICE_BYTES_MAX: usize = 320 << 10;
+/// A connection that was told to ask later counts as waiting for this long. It asks again in half of that time.
+const DEFERRAL_MS: u64 = 1000;
 /// While the send pool is full, a socket with so many unacknowledged bytes gets no more.
 const IN_FLIGHT_BYTES_MAX: usize = 64 << 10;
 /// The bounds of [`Pressure::small_bytes`].
@@ -79,9 +83,11 @@ pub(in crate::member::net) enum Admission {
 pub(super) struct Pools {
     /// The bytes of the turns in each pool, with each shared value once.
     turn_bytes: [usize; 2],
-    /// The sum of [`Amount::socket_bytes`](super::Amount::socket_bytes).
+    /// The sum of [`ConnectionTurns::socket_bytes`].
     pub(super) socket_bytes: usize,
     waiting: [FairQueue<Waiter>; 2],
+    /// The time until which an [`Admission::Later`] counts as a waiter.
+    deferred_until_ms: [u64; 2],
     /// The number of references to each value.
     shared: HashMap<SharedValue, usize>,
 }
@@ -101,12 +107,17 @@ pub(super) struct ConnectionTurns {
     /// Their bytes, with each shared value in full.
     bytes: [usize; 2],
     waiting: BTreeMap<u64, (Pool, Ticket)>,
+    /// The part of the socket's memory that counts for the send pool.
+    pub(super) socket_bytes: usize,
+    /// The most bytes in the socket that stem from turns which have ended.
+    covered_bytes: usize,
 }
 
 struct Grant {
     own_bytes: usize,
     shared: Vec<SharedValue>,
-    granted_ms: u64,
+    /// The time at which the turn began, or became the oldest of its connection.
+    since_ms: u64,
     /// [`Connection::taken_bytes`] at that time.
     taken_bytes: u64,
 }
@@ -202,7 +213,26 @@ impl Connection {
         // A piece that must not be split can be larger than its turn. It then counts in `held`.
         let fair_bytes = 4 * backlog_bytes + self.held.bytes;
         let overtaking_bytes = self.taken_bytes().saturating_sub(oldest.taken_bytes);
-        now_ms - oldest.granted_ms >= LAG_MS_MAX && overtaking_bytes > fair_bytes as u64
+        // The client may read this stream at the minimum speed, and its other streams faster.
+        let allowed_ms = LAG_MS_MAX + oldest.own_bytes as u64 * 1000 / BYTES_PER_SECOND_MIN;
+        now_ms - oldest.since_ms >= allowed_ms && overtaking_bytes > fair_bytes as u64
+    }
+
+    /// Notes that the socket has taken the slice of the turn `number`, or that its stream has ended.
+    fn note_slice_sent(&mut self, number: u64, bytes: usize, now_ms: u64) {
+        // The socket is measured only after a round of writes. A client that has taken its slices keeps no credit for them.
+        let unmeasured_bytes = CONNECTION_TURNS_MAX * BACKLOG_BYTES;
+        let earlier_bytes = self.turns.covered_bytes.min(self.held.socket_bytes + unmeasured_bytes);
+        self.turns.covered_bytes = earlier_bytes + bytes;
+
+        // The next slice may have waited behind this one in the same stream.
+        let taken_bytes = self.taken_bytes();
+        if let Some(mut oldest) = self.turns.granted[Pool::Send as usize].first_entry()
+            && *oldest.key() > number
+        {
+            oldest.get_mut().since_ms = now_ms;
+            oldest.get_mut().taken_bytes = taken_bytes;
+        }
     }
 }
 
@@ -243,8 +273,22 @@ impl Pools {
         }
     }
 
+    /// Counts the part of a socket's memory that turns cover. While the pool is not tight, each byte could have had one.
+    pub(super) fn count_socket(&mut self, connection: &mut Connection, is_tight: bool) {
+        let all_bytes = connection.held.socket_bytes;
+        let turns = &mut connection.turns;
+        if !is_tight {
+            turns.covered_bytes = all_bytes;
+        }
+        let counted_bytes = all_bytes.min(turns.covered_bytes + turns.bytes(Pool::Send));
+        self.socket_bytes = self.socket_bytes + counted_bytes - turns.socket_bytes;
+        turns.socket_bytes = counted_bytes;
+        turns.covered_bytes = turns.covered_bytes.min(all_bytes + BACKLOG_BYTES);
+    }
+
     /// Ends all turns of a connection that has ended, and its waits.
     pub(super) fn end_all(&mut self, turns: &ConnectionTurns) {
+        self.socket_bytes -= turns.socket_bytes;
         for pool in Pool::ALL {
             turns.granted[pool as usize].values().for_each(|grant| self.subtract(pool, grant));
         }
@@ -270,6 +314,12 @@ impl Budget {
     fn fits(&self, pool: Pool, bytes: usize) -> bool {
         let bytes_max = self.pool_bytes_max(pool);
         self.pools.bytes(pool) + bytes.min(bytes_max / 2) <= bytes_max
+    }
+
+    /// Returns whether a response waits for memory in `pool`: in the queue, or for the pool to stop being tight.
+    pub(super) fn is_short_of(&self, pool: Pool) -> bool {
+        let has_deferred = self.now_ms < self.pools.deferred_until_ms[pool as usize];
+        self.pools.has_waiters_in(pool) || (has_deferred && self.pressure.is_tight(pool))
     }
 
     fn must_ask_later(&self, id: u64, pool: Pool) -> bool {
@@ -303,6 +353,7 @@ impl Budget {
             return Admission::Granted(number);
         }
         if self.must_ask_later(id, pool) {
+            self.pools.deferred_until_ms[pool as usize] = self.now_ms + DEFERRAL_MS;
             return Admission::Later;
         }
         self.clock += 1;
@@ -333,7 +384,7 @@ impl Budget {
         let grant = Grant {
             own_bytes: bytes,
             shared: Vec::new(),
-            granted_ms: self.now_ms,
+            since_ms: self.now_ms,
             taken_bytes: connection.taken_bytes(),
         };
         self.pools.add(pool, &grant);
@@ -364,6 +415,9 @@ impl Budget {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if let Some(grant) = connection.turns.remove(pool, number) {
             self.pools.subtract(pool, &grant);
+            if pool == Pool::Send {
+                connection.note_slice_sent(number, grant.own_bytes, self.now_ms);
+            }
         } else if let Some((_, ticket)) = connection.turns.waiting.remove(&number) {
             self.pools.waiting[pool as usize].remove(ticket);
         }
