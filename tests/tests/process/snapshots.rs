@@ -11,9 +11,11 @@ use bytes::Bytes;
 use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
 use quorate_harness::compare::syncs;
 use quorate_harness::load::{self, Keys, Plan, Work};
+use quorate_harness::login::Login;
 use quorate_harness::process::different::{restore, save};
 use quorate_harness::process::{Server, locate, run_to_end, wait_until};
-use quorate_proto::etcdserverpb::RangeRequest;
+use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_proto::etcdserverpb::{RangeRequest, SnapshotRequest, SnapshotResponse, StatusRequest};
 
 use super::slow_disk::until;
 use super::{Outcome, quorate};
@@ -433,6 +435,42 @@ fn save_behind_slow_downloads(words: &[&str], duration: Duration) -> Outcome {
 #[test]
 fn queued_save_says_that_it_waits() -> Outcome {
     save_behind_slow_downloads(&["ctl", "snapshot", "save"], Duration::ZERO)
+}
+
+#[test]
+fn only_root_learns_about_the_snapshot_queue() -> Outcome {
+    const QUEUE: &str = "quorate-snapshot-queue";
+    let server = Server::start(&quorate())?;
+    let url = server.url();
+    let root = Login::secure(&url)?;
+    let shop = Login::of("shop", &url)?;
+    (0..40).try_for_each(|key| root.put(&format!("{key}"), &"v".repeat(1_000_000)))?;
+
+    // Stalled downloads take all slots, so one more request waits.
+    let mut downloads = Vec::new();
+    for _ in 0..SNAPSHOTS_MAX {
+        let client = root.at(&url)?;
+        let stream = client.open::<SnapshotResponse>("Maintenance/Snapshot", SnapshotRequest {})?;
+        downloads.push((stream, client));
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let maintenance = MaintenanceClient::new(runtime.block_on(load::connect(&url))?);
+    let mut request = tonic::Request::new(SnapshotRequest {});
+    request.metadata_mut().insert("token", root.token.parse()?);
+    let mut queued = maintenance.clone();
+    runtime.spawn(async move { queued.snapshot(request).await });
+
+    let sees_queue = |user: &Login| {
+        let mut request = tonic::Request::new(StatusRequest {});
+        request.metadata_mut().insert("token", user.token.parse()?);
+        request.metadata_mut().insert(QUEUE, "true".parse()?);
+        let response = runtime.block_on(maintenance.clone().status(request))?;
+        anyhow::Ok(response.metadata().contains_key(QUEUE))
+    };
+    until("root sees the queue", || sees_queue(&root))?;
+    ensure!(!sees_queue(&shop)?);
+    ensure!(sees_queue(&root)?);
+    Ok(())
 }
 
 /// A member of this size may be silent for 110 s, and a queue that does not move adds 30 s.

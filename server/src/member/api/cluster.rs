@@ -94,6 +94,7 @@ impl ClusterService {
     /// Reads the removed IDs after the list, so a concurrent removal makes no member unknown.
     pub(super) fn name_unknown(
         &self,
+        _: &Caller,
         mut seen: Vec<u64>,
         mut response: Response<MemberListResponse>,
     ) -> Response<MemberListResponse> {

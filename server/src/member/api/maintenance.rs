@@ -102,12 +102,17 @@ impl MaintenanceService {
         metadata.contains_key(SNAPSHOT_QUEUE)
     }
 
+    /// Any user may ask for the status, but only a caller that may take a snapshot learns about the queue.
     pub(super) fn report_snapshot_queue(
         &self,
+        caller: &Caller,
         is_asked: bool,
         mut response: Response<StatusResponse>,
     ) -> Response<StatusResponse> {
-        if is_asked && let Some(steps) = self.snapshots.queue_progress() {
+        if is_asked
+            && self.context.judge(caller, |rights| rights.root()).is_ok()
+            && let Some(steps) = self.snapshots.queue_progress()
+        {
             response.metadata_mut().insert(SNAPSHOT_QUEUE, steps.into());
         }
         response

@@ -144,7 +144,7 @@ macro_rules! methods {
                     Ok(Response::new(reply))
                 }.await;
                 entry.end(reply.as_ref().err());
-                $(let reply = reply.map(|response| self.$add_metadata(asked, response));)?
+                $(let reply = reply.map(|response| self.$add_metadata(&caller, asked, response));)?
                 reply
             })*
         })*

@@ -50,7 +50,8 @@ const SLOT_POLL: Duration = Duration::from_millis(50);
 const MEMORY_SHARE: usize = 8 * SNAPSHOTS_MAX;
 
 /// A key in the metadata of `Status`. A request with this key asks whether snapshots wait for a slot. If they do, the
-/// response has a decimal number, which changes whenever one of the snapshots ahead of them makes progress.
+/// response has a decimal number, which changes whenever one of the snapshots ahead of them makes progress. While
+/// authentication is enabled, only a caller with the role `root` gets that number.
 pub(crate) const SNAPSHOT_QUEUE: &str = "quorate-snapshot-queue";
 
 pub(crate) type SnapshotStream = Judged<ReceiverStream<Result<SnapshotResponse, Status>>>;
