@@ -410,7 +410,7 @@ fn old_snapshot_gives_newest_values_and_later_keys() -> Outcome {
     undeletes(script, " --since=3", &[], "p/a=new p/b=1")?;
     undeletes(script, " --since-revision=3", &[], "p/a=old p/b=1")?;
     undeletes("p/a=1 save -p/a p/a=2 -p/a p/a=3 -p/a", "", &[], "p/a=3")?;
-    undeletes("q=1 save p/a=1 -p/", "", &[], "p/a=1 q=1")
+    undeletes("q=1 save p/a=1 -p/", "", &["of an unknown cluster"], "p/a=1 q=1")
 }
 
 #[test]
@@ -425,7 +425,73 @@ fn snapshot_amid_a_loop_of_deletes_gives_the_whole_loop() -> Outcome {
 }
 
 #[test]
-fn deletion_within_snapshot_comes_back_beside_a_later_one() -> Outcome {
+fn old_snapshot_gives_the_deletion_of_its_keys_and_no_later_one() -> Outcome {
+    let other = ["Deleted at other times, and still gone: 1 key"];
+    for mistake in ["-p/", "-p/a -p/b", "-p/b -p/a"] {
+        let script = format!("p/a=old save p/a=new p/b=1 {mistake} p/tmp=1 -p/tmp");
+        undeletes(&script, "", &other, "p/a=new p/b=1")?;
+    }
+    undeletes("p/a=old save p/a=new compact p/b=1 -p/ p/tmp=1 -p/tmp", "", &other, "p/a=new p/b=1")
+}
+
+#[test]
+fn each_revision_that_deleted_a_key_of_the_snapshot_comes_back_whole() -> Outcome {
+    let script = "p/x1=1 p/y1=1 save p/x2=1 p/y2=1 -p/x -p/y p/tmp=1 -p/tmp";
+    undeletes(script, "", &[], "p/x1=1 p/x2=1 p/y1=1 p/y2=1")?;
+    undeletes(script, " --revision=6", &[], "p/x1=1 p/x2=1 p/y1=1")
+}
+
+#[test]
+fn later_key_that_was_deleted_again_gets_its_newest_value() -> Outcome {
+    let script = "p/a=1 save p/b=1 -p/ p/b=2 -p/b";
+    undeletes(script, "", &[], "p/a=1 p/b=2")?;
+    undeletes(script, " --revision=4", &[], "p/a=1 p/b=1")?;
+    undeletes(script, " --revision=6", &[], "p/a=1 p/b=2")?;
+    on_both(&[], |server| {
+        let line = format!("undelete --prefix p/ {}", play(server, script)?);
+        expect(server, &line, 0, &["use --revision 6."])
+    })
+}
+
+#[test]
+fn expiry_of_a_saved_key_does_not_join_an_unrelated_deletion() -> Outcome {
+    on_both(&[], |server| {
+        let client = Login::anonymous(&server.url())?;
+        grant(&client, 1)?;
+        put(&client, b"p/session", "1", 1)?;
+        let source = play(server, "p/a=1 save p/b=1 -p/a -p/b p/tmp=1 -p/tmp")?;
+        ctl(server.address(), "lease revoke 1", 0)?;
+        expect(server, &format!("undelete --yes --prefix p/ {source}"), 0, &[])?;
+        ensure!(stored(server)? == "p/a=1 p/b=1");
+        Ok(())
+    })
+}
+
+#[test]
+fn snapshot_from_after_the_mistake_ignores_a_later_deletion_of_other_keys() -> Outcome {
+    for compact in ["", "compact"] {
+        let script = format!("p/a=1 p/b=1 -p/ save {compact} p/tmp=1 -p/tmp");
+        undeletes(&script, "", &["2 restored"], "p/a=1 p/b=1")?;
+        undeletes(&format!("{script} p/tmp=2"), "", &["0 in conflict"], "p/a=1 p/b=1 p/tmp=2")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn later_deletion_does_not_stand_in_for_a_compacted_one() -> Outcome {
+    on_both(&[], |server| {
+        let source = play(server, "q=1 save p/a=1 -p/ compact p/c=1 -p/c")?;
+        let line = format!("undelete --yes --prefix p/ {source}");
+        let gap = "no source has the revisions 3 to 5";
+        expect(server, &line, 1, &[gap, "began at revision 8, omit --source"])?;
+        expect(server, &format!("undelete --yes p/a --since=3 {source}"), 1, &[gap])?;
+        ensure!(stored(server)? == "q=1");
+        Ok(())
+    })
+}
+
+#[test]
+fn deletion_within_snapshot_comes_back_beside_a_later_one_of_the_same_key() -> Outcome {
     let script = "p/a=1 p/b=1 -p/ save p/a=2 p/c=1 -p/";
     undeletes(script, "", &[], "p/a=2 p/b=1 p/c=1")?;
     undeletes(script, " --revision=4", &[], "p/a=1 p/b=1")

@@ -7,16 +7,19 @@
 //! ```
 //!
 //! The snapshot alone would bring back `a=old`, and knows nothing of `b`. So `guess` also searches the cluster's
-//! history, which adds `b`, and [`losses_to_undo`] finds the newest version of each key. All that is right only if the
-//! backup and the cluster share one history, which [`check_snapshot`] verifies as far as it can.
+//! history for the latest deletion of `a`, which adds `b`. If other revisions have deleted further keys of the snapshot,
+//! [`lost_alongside`] adds the rest of these revisions. Then [`losses_to_undo`] finds the newest version of each key.
+//!
+//! All that is right only if the backup and the cluster share one history, which [`check_snapshot`] verifies as far as
+//! it can.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 
 use bytes::Bytes;
 
 use super::cluster::COMPACTED;
-use super::deletion::Choice;
+use super::deletion::{Choice, Deletion};
 use super::ledger::{Ledger, Loss};
 use super::source::Source;
 use super::{Backup, Cluster, Selection, State, UndeleteRequest, UndoError};
@@ -81,11 +84,62 @@ async fn differing_key(
     Ok(differing.or_else(|| saved.into_keys().next()))
 }
 
+/// Returns the losses of unwanted keys that one revision has deleted together with a key of an inferred deletion.
+///
+/// One revision is one request, so these keys were lost by the same mistake. A gap in the history also looks like one
+/// revision, but may have any number of requests, so its losses do not count.
+pub(super) fn lost_alongside<'a>(
+    ledger: &'a Ledger,
+    wanted: &State,
+    request: &UndeleteRequest,
+    deletions: &[&Deletion],
+) -> Vec<&'a Loss> {
+    let UndeleteRequest { selection, choice, .. } = request;
+    let last = deletions.iter().map(|deletion| deletion.last.revision).max().unwrap_or(0);
+    let undone = losses_to_undo(ledger, wanted, choice, last);
+    let inferred = deletions.iter().filter(|deletion| deletion.is_inferred);
+    let revisions: BTreeSet<i64> = inferred
+        .flat_map(|deletion| &deletion.keys)
+        .filter_map(|key| undone.get(key))
+        .filter(|loss| loss.began.revision == loss.began_by.revision && choice.admits(loss.began))
+        .map(|loss| loss.began.revision)
+        .collect();
+    let is_alongside = |loss: &&Loss| {
+        let is_further = selection.contains(&loss.key) && !wanted.contains_key(&loss.key);
+        let can_return = !loss.is_routine && has_usable_version(loss, choice);
+        revisions.contains(&loss.began.revision) && is_further && can_return
+    };
+    ledger.losses.iter().filter(is_alongside).collect()
+}
+
+/// Returns the last revision that has deleted a wanted plain key within the user's bounds.
+///
+/// A client may have created such a key anew after the mistake, and deleted it again. That loss has the newest value.
+/// Objects and leased keys do not count, because controllers and sessions replace them without being asked.
+pub(super) fn last_plain_loss(ledger: &Ledger, wanted: &State, choice: &Choice) -> Option<i64> {
+    // The cluster's history has no times, so a bound in time admits none of its losses.
+    if choice.time_ms.is_some() {
+        return None;
+    }
+    let is_plain = |loss: &&Loss| loss.object.is_none() && !loss.is_routine && !loss.is_leased;
+    let mut plain = ledger.losses.iter().filter(is_plain);
+    let last = plain.rfind(|loss| wanted.contains_key(&loss.key) && choice.admits(loss.began));
+    last.map(|loss| loss.began.revision)
+}
+
+/// Whether an undelete may write the version that a loss names.
+fn has_usable_version(loss: &Loss, choice: &Choice) -> bool {
+    let is_terminating = loss.object.as_ref().is_some_and(|object| object.is_terminating);
+    // With `--since-revision`, the user has asked for the values from before that revision.
+    let is_too_new = choice.since_revision.is_some_and(|since| loss.mod_revision >= since);
+    !is_terminating && !is_too_new
+}
+
 /// Returns the loss that an undelete undoes for each wanted key. That loss names the key's newest known version.
 ///
 /// A key may have been lost several times since its version in `wanted`. Then the last loss up to `last_revision`
-/// counts, which is the end of the guessed deletions. A later loss counts only for a key without an earlier one, such
-/// as a dependent that the garbage collector has deleted afterwards.
+/// counts. A later loss counts only for a key without an earlier one, such as a dependent that the garbage collector
+/// has deleted afterwards.
 pub(super) fn losses_to_undo<'a>(
     ledger: &'a Ledger,
     wanted: &State,
@@ -97,10 +151,7 @@ pub(super) fn losses_to_undo<'a>(
         let Some(known) = wanted.get(&loss.key) else { continue };
         let is_earlier_generation =
             loss.ended.is_some_and(|ended| ended < known.numbers.mod_revision);
-        let lacks_good_version = loss.object.as_ref().is_some_and(|object| object.is_terminating);
-        // With `--since-revision`, the user has asked for the values from before that revision.
-        let is_too_new = choice.since_revision.is_some_and(|since| loss.mod_revision >= since);
-        if is_earlier_generation || lacks_good_version || is_too_new {
+        if is_earlier_generation || !has_usable_version(loss, choice) {
             continue;
         }
         // A controller may create an object anew during a teardown. Its routine loss must not hide the original.

@@ -94,6 +94,8 @@ pub(super) struct Deletion {
     pub(super) is_routine: bool,
     /// Whether the source has none of the deletes, so that they were inferred from the keys that the cluster lacks.
     pub(super) is_inferred: bool,
+    /// The keys whose deletes were routine. They may have joined only because they fell into the same period.
+    routine_keys: BTreeSet<Bytes>,
     /// Whether no later delete can join.
     is_closed: bool,
     /// The UIDs of the deleted Kubernetes objects that are not back yet. Later deletes of their dependents join this
@@ -106,15 +108,28 @@ impl Deletion {
         self.keys.contains(key) || is_within(&self.namespaces, key)
     }
 
+    /// Whether this deletion has taken a key of `other`. A key that happened to expire meanwhile does not count, unless
+    /// `other` has only such keys.
+    pub(super) fn shares_key_with(&self, other: &Self) -> bool {
+        let mut shared = self.keys.intersection(&other.keys);
+        shared.any(|key| other.is_routine || !self.routine_keys.contains(key))
+    }
+
+    /// Returns the deletion of keys by one revision.
+    pub(super) fn at(revision: i64, keys: BTreeSet<Bytes>) -> Self {
+        let moment = Moment { revision, time_ms: None };
+        Self { first: moment, last: moment, keys, ..Self::default() }
+    }
+
     /// Returns the deletion of keys that vanished after the last revision of a source.
     pub(super) fn after(revision: i64, keys: BTreeSet<Bytes>) -> Self {
-        let moment = Moment { revision: revision + 1, time_ms: None };
-        Self { first: moment, last: moment, keys, is_inferred: true, ..Self::default() }
+        Self { is_inferred: true, ..Self::at(revision + 1, keys) }
     }
 
     fn add(&mut self, deleted: &[(Bytes, Mark)]) {
         for (key, mark) in deleted {
             self.keys.insert(key.clone());
+            self.routine_keys.extend(mark.is_routine.then(|| key.clone()));
             self.uids.extend(mark.uid.clone());
             self.namespaces.extend(mark.namespace.as_deref().cloned());
             self.leases
@@ -157,6 +172,8 @@ pub(super) struct Track {
     pub(super) latest: Option<Deletion>,
     /// The first revision and the number of keys of each deletion before the latest one, the newest first.
     pub(super) earlier: VecDeque<(Moment, usize)>,
+    /// The deletion just before the latest one, until [`Finder::take_replaced`] takes it.
+    replaced: Option<Deletion>,
 }
 
 impl Track {
@@ -193,6 +210,7 @@ impl Track {
             if let Some(former) = self.latest.replace(new).filter(|it| !it.is_cut_off) {
                 self.earlier.push_front((former.first, former.keys.len()));
                 self.earlier.truncate(EARLIER_MAX);
+                self.replaced = Some(former);
             }
         }
     }
@@ -253,6 +271,11 @@ impl Finder {
                 false => self.terminating.remove(&namespace),
             };
         }
+    }
+
+    /// Takes the deletions that a later one has replaced. A caller that asks after each event sees them all.
+    pub(super) fn take_replaced(&mut self) -> impl Iterator<Item = Deletion> + use<> {
+        self.deliberate.replaced.take().into_iter().chain(self.routine.replaced.take())
     }
 
     /// Returns the facts about a put. If the put shows ordinary use of the selection, it also ends the open deletion.
@@ -333,6 +356,7 @@ impl Finder {
         {
             new.first = start.first;
             new.keys.extend(start.keys);
+            new.routine_keys.extend(start.routine_keys);
         }
     }
 

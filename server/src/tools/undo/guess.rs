@@ -5,8 +5,9 @@
 //! that the cluster no longer has. A key that was created again meanwhile also counts as deleted. Otherwise a command
 //! that is repeated after an undo would find nothing there, and bring back an older deletion instead.
 //!
-//! A backup knows nothing of the keys that were created after its end. So if the cluster's history has a deletion that
-//! reaches beyond the backup, that deletion is a second guess, and the command undoes both.
+//! A backup knows nothing of the keys that were created after its end. So the latest deletion in the cluster's history
+//! that has taken one of the guessed keys is a second guess, and the command undoes both. A deletion of other keys may
+//! have been deliberate. It is the guess only if the backup offers none, and no compaction can hide the real mistake.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,7 +15,7 @@ use bytes::Bytes;
 
 use super::cluster::{Leases, get};
 use super::deletion::{Choice, Deletion, Finder, Moment, Track};
-use super::history::History;
+use super::history::{History, describe_gap};
 use super::kubernetes::{Object, rules};
 use super::plan::{Facts, objects_in};
 use super::source::{Source, TIME_NEEDS_ARCHIVE};
@@ -28,15 +29,40 @@ const ENCRYPTED_NAMESPACE: &str = "the API server encrypts namespaces, so the st
 
 pub(super) struct Guess {
     pub(super) deletion: Deletion,
-    /// Sentences about the source and the deletion.
-    pub(super) notes: Vec<String>,
     /// Whether a compaction has removed the first deletes.
     pub(super) is_cut_off: bool,
+    /// Sentences about the deletion.
+    notes: Vec<String>,
+    /// As [`Track::earlier`].
+    earlier: VecDeque<(Moment, usize)>,
+    /// Sentences about the source.
+    source_notes: Vec<String>,
+}
+
+impl Guess {
+    fn new(deletion: Deletion, notes: Vec<String>, earlier: VecDeque<(Moment, usize)>) -> Self {
+        Self { deletion, is_cut_off: false, notes, earlier, source_notes: Vec::new() }
+    }
+
+    /// Returns the guess for a deletion in the cluster's history that has also taken keys of a backup's guess.
+    pub(super) fn related(deletion: Deletion) -> Self {
+        let note = format!(
+            "The plan also has all keys of the cluster's deletion that began at {}.",
+            when(deletion.first)
+        );
+        Self::new(deletion, vec![note], VecDeque::new())
+    }
+
+    /// Returns the sentences about the deletion, the earlier deletions and the source.
+    pub(super) fn notes(&self) -> impl Iterator<Item = String> {
+        let earlier = self.earlier.iter().copied().map(describe_earlier);
+        self.notes.iter().cloned().chain(earlier).chain(self.source_notes.iter().cloned())
+    }
 }
 
 /// The result of searching one source.
 enum Search {
-    Found(Box<Found>),
+    Found(Box<Guess>),
     /// `is_cut_off` is set if a deletion was under way at `oldest`.
     Nothing {
         oldest: i64,
@@ -46,19 +72,12 @@ enum Search {
     EncryptedNamespace,
 }
 
-struct Found {
-    deletion: Deletion,
-    /// Sentences about the deletion.
-    notes: Vec<String>,
-    /// As [`Track::earlier`].
-    earlier: VecDeque<(Moment, usize)>,
-}
-
 /// Guesses one or two deletions, and adds the old versions of their keys to `facts`. `sources` has the newest source
 /// first.
 ///
 /// # Errors
-/// [`UndoError::Refused`] if neither a source nor the cluster has such a deletion.
+/// [`UndoError::Refused`] if no source has such a deletion, and the cluster has none either or has compacted revisions
+/// after the backup.
 pub(super) async fn guess(
     cluster: Cluster<'_>,
     sources: &[Source<'_>],
@@ -66,75 +85,99 @@ pub(super) async fn guess(
     request: &UndeleteRequest,
     facts: &mut Facts,
 ) -> Result<Vec<Guess>, UndoError> {
+    let saved = guess_in_sources(cluster, sources, selection, request, facts).await;
     // Only an archive has times, so a time cannot choose a deletion in the cluster's history.
     let is_continued =
         |backup: &&Source<'_>| backup.is_continued_by(cluster) && request.choice.time_ms.is_none();
-    let Some(backup) = sources.first().filter(is_continued) else {
-        return Ok(vec![
-            guess_in_sources(cluster, sources, selection, request, None, facts).await?,
-        ]);
-    };
-
-    // Search the backup and the cluster as one history. If a compaction has left a gap between them, search only the
-    // cluster, because a gap does not show which of its deletes belong together.
+    let Some(backup) = sources.first().filter(is_continued) else { return Ok(vec![saved?]) };
     let end = backup.last_revision();
     let oldest = cluster.oldest_revision().await?;
     let has_gap = oldest > end;
+    if !has_gap && matches!(backup, Source::Archive(_)) {
+        // `search_beyond` has already joined the archive to the cluster.
+        return Ok(vec![saved?]);
+    }
+
+    // Search the backup and the cluster as one history. If a compaction has left a gap between them, search only the
+    // cluster, because a gap does not show which of its deletes belong together.
     let own = Source::Cluster(cluster);
     let parts = [backup, &own];
     let history = History(if has_gap { &parts[1..] } else { &parts[..] });
-    let mut later = None;
-    // `search_beyond` already joins an archive to the cluster if no gap separates them.
-    if (has_gap || matches!(backup, Source::Snapshot(_)))
-        && let Search::Found(found) = search(cluster, history, selection, request).await?
-    {
-        later = Some(*found).filter(|found| found.deletion.last.revision > end);
-    }
-
-    // Search the backup, and decide whether the later deletion counts too.
-    let later_first = later.as_ref().map(|found| found.deletion.first.revision);
-    let saved = guess_in_sources(cluster, sources, selection, request, later_first, facts).await;
-    let (saved, later) = match (saved, later) {
-        (Ok(saved), Some(Found { deletion, .. })) if adds_to(&deletion, &saved.deletion) => {
-            let note = format!(
-                "The plan also has all keys of the cluster's deletion that began at {}.",
-                when(deletion.first)
-            );
-            (Some(saved), Guess { deletion, notes: vec![note], is_cut_off: false })
+    let (saved, later) = match saved {
+        Ok(mut saved) => {
+            let related = search_related(history, selection, request, &saved.deletion).await?;
+            let Some(related) = related.filter(|related| related.last.revision > end) else {
+                return Ok(vec![saved]);
+            };
+            // A loop of deletes may have begun within the backup. Do not offer its first part as an earlier deletion.
+            saved.earlier.retain(|(first, _)| first.revision < related.first.revision);
+            (Some(saved), Guess::related(related))
         }
-        (Ok(saved), _) => return Ok(vec![saved]),
-        (Err(UndoError::Refused(_)), Some(Found { deletion, mut notes, earlier })) => {
-            notes.extend(earlier.into_iter().map(describe_earlier));
-            let is_cut_off = has_gap
-                && request.choice.since_revision.is_none()
-                && follows_compacted_delete(cluster, selection, &request.root, &deletion).await?;
-            (None, Guess { deletion, notes, is_cut_off })
+        // The mistake may lie in the gap, so the cluster's latest deletion may be an unrelated one.
+        Err(UndoError::Refused(reason)) if has_gap => {
+            let mut reason = format!("{reason}; {}", describe_gap(&(end + 1..=oldest)));
+            if let Search::Found(later) = search(cluster, history, selection, request).await? {
+                let began = when(later.deletion.first);
+                reason +=
+                    &format!("; to undo the later deletion that began at {began}, omit --source");
+            }
+            return Err(UndoError::Refused(reason));
         }
-        (Err(UndoError::Refused(reason)), None) if has_gap => {
-            let gap = format!("no source has the revisions {} to {oldest}", end + 1);
-            return Err(UndoError::Refused(format!("{reason}; {gap}")));
+        Err(UndoError::Refused(reason)) => {
+            match search(cluster, history, selection, request).await? {
+                Search::Found(later) if later.deletion.last.revision > end => {
+                    (None, Guess { source_notes: backup.notes(cluster), ..*later })
+                }
+                _ => return Err(UndoError::Refused(reason)),
+            }
         }
-        (Err(error), _) => return Err(error),
+        Err(error) => return Err(error),
     };
     let source = history.source_of(later.deletion.first.revision - 1);
     read_old_versions(cluster, source, selection, &later.deletion, facts).await?;
     Ok(saved.into_iter().chain([later]).collect())
 }
 
-/// Whether the cluster's latest deletion belongs into a plan that has the backup's guess. A routine deletion, such as
-/// the expiry of a lease, does so only if it has also taken one of the guessed keys.
-fn adds_to(later: &Deletion, saved: &Deletion) -> bool {
-    !later.is_routine || !later.keys.is_disjoint(&saved.keys)
+/// Returns the latest deletion in a history that has taken a key of `saved`, the backup's guess. Prefers a deliberate
+/// deletion to a routine one.
+async fn search_related(
+    history: History<'_, '_>,
+    selection: &Selection,
+    request: &UndeleteRequest,
+    saved: &Deletion,
+) -> Result<Option<Deletion>, UndoError> {
+    let UndeleteRequest { choice, root, .. } = request;
+    let rank = |deletion: &Deletion| (!deletion.is_routine, deletion.first.revision);
+    let mut related: Option<Deletion> = None;
+    let mut consider = |deletion: Deletion| {
+        // With `--since-revision`, the user has declared that all later deletes belong together.
+        let is_declared = choice.since_revision.is_some() && !deletion.is_routine;
+        let is_related = is_declared || deletion.shares_key_with(saved);
+        if is_related && related.as_ref().is_none_or(|best| rank(best) < rank(&deletion)) {
+            related = Some(deletion);
+        }
+    };
+    let mut finder = Finder::new(root, *choice);
+    let mut take = |event: Event| {
+        finder.push(&event);
+        finder.take_replaced().for_each(&mut consider);
+    };
+    let oldest = history.read(selection, &mut take).await?.oldest;
+    finder.finish_revision();
+    let replaced = finder.take_replaced();
+    replaced.chain(finder.deliberate.latest).chain(finder.routine.latest).for_each(consider);
+
+    // The old versions come from just before the deletion, so the history must show its start.
+    let hides_start = finder.has_encrypted_namespace && choice.since_revision.is_none();
+    Ok(related.filter(|found| !hides_start && !found.is_cut_off && found.first.revision > oldest))
 }
 
-/// Guesses the deletion in the first source that has one. The notes offer no earlier deletion that began at or after
-/// `later_first`, because the caller adds that deletion to the plan.
+/// Guesses the deletion in the first source that has one.
 async fn guess_in_sources(
     cluster: Cluster<'_>,
     sources: &[Source<'_>],
     selection: &Selection,
     request: &UndeleteRequest,
-    later_first: Option<i64>,
     facts: &mut Facts,
 ) -> Result<Guess, UndoError> {
     let own = Source::Cluster(cluster);
@@ -158,18 +201,19 @@ async fn guess_in_sources(
         }
         match found {
             Search::Found(found) => {
-                let Found { deletion, mut notes, mut earlier } = *found;
-                earlier.retain(|(first, _)| later_first.is_none_or(|later| first.revision < later));
-                notes.extend(earlier.into_iter().map(describe_earlier));
-                notes.extend(history.last().notes(cluster));
+                let deletion = &found.deletion;
                 let source = history.source_of(deletion.first.revision - 1);
-                read_old_versions(cluster, source, selection, &deletion, facts).await?;
+                read_old_versions(cluster, source, selection, deletion, facts).await?;
                 let is_guessed_alone =
                     request.backup.is_none() && request.choice.since_revision.is_none();
                 let is_cut_off = is_guessed_alone
-                    && follows_compacted_delete(cluster, selection, &request.root, &deletion)
+                    && follows_compacted_delete(cluster, selection, &request.root, deletion)
                         .await?;
-                return Ok(Guess { deletion, notes, is_cut_off });
+                return Ok(Guess {
+                    is_cut_off,
+                    source_notes: history.last().notes(cluster),
+                    ..*found
+                });
             }
             Search::EncryptedNamespace => {
                 return Err(UndoError::Refused(ENCRYPTED_NAMESPACE.to_owned()));
@@ -273,7 +317,7 @@ async fn search(
     let mut finder = Finder::new(root, *choice);
     let oldest = history.read(selection, &mut |event| finder.push(&event)).await?.oldest;
     finder.finish_revision();
-    let Track { latest, mut earlier } = choose_track(cluster, &mut finder, choice).await?;
+    let Track { latest, mut earlier, .. } = choose_track(cluster, &mut finder, choice).await?;
 
     // The mistake may have happened after the backup ended. So look for keys that the backup has and the cluster lacks,
     // and prefer them, because their deletion is later than any deletion in the backup. If the backup is of another
@@ -294,8 +338,9 @@ async fn search(
             if let Some(latest) = latest.filter(|it| !it.is_cut_off) {
                 earlier.push_front((latest.first, latest.keys.len()));
             }
-            let deletion = Deletion::after(end, keys);
-            return Ok(Search::Found(Box::new(Found { deletion, notes, earlier })));
+            let mut deletion = Deletion::after(end, keys);
+            deletion.is_routine = !is_deliberate;
+            return Ok(Search::Found(Box::new(Guess::new(deletion, notes, earlier))));
         }
     }
 
@@ -305,7 +350,7 @@ async fn search(
         }
         Some(deletion) if !deletion.is_cut_off && deletion.first.revision > oldest => {
             let notes = describe(&deletion, oldest);
-            Ok(Search::Found(Box::new(Found { deletion, notes, earlier })))
+            Ok(Search::Found(Box::new(Guess::new(deletion, notes, earlier))))
         }
         other => Ok(Search::Nothing { oldest, is_cut_off: other.is_some() }),
     }

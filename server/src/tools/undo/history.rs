@@ -42,6 +42,11 @@ impl Coverage {
     }
 }
 
+/// Names a gap in the reason of a refusal.
+pub(super) fn describe_gap(gap: &RangeInclusive<i64>) -> String {
+    format!("no source has the revisions {} to {}", gap.start(), gap.end())
+}
+
 impl<'a, 'b> History<'a, 'b> {
     pub(super) fn last(self) -> &'a Source<'b> {
         self.0.last().expect("a history has a source")

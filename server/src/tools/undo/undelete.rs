@@ -14,11 +14,11 @@ use bytes::Bytes;
 use super::advice::{self, Advice, KEYS_MAX, Refusal};
 use super::cluster::if_permitted;
 use super::controllers::{Written, stale_collector};
-use super::deletion::Choice;
+use super::deletion::{Choice, Deletion};
 use super::guess::Guess;
-use super::history::{Coverage, History};
+use super::history::{Coverage, History, describe_gap};
 use super::kubernetes::{Details, Object, order, routine};
-use super::ledger::{Loss, LossSet};
+use super::ledger::{Ledger, Loss, LossSet};
 use super::plan::{Facts, Obstacle, Plan, plan};
 use super::references::{self, MissingReference};
 use super::source::Source;
@@ -247,11 +247,13 @@ async fn choose_window<'a>(
         {
             continue;
         }
-        return Err(UndoError::Refused(format!(
+        let mut reasons = vec![format!(
             "found no such deletion since revision {since} in the history, which has the revisions {} to {end}; {}",
             coverage.oldest,
             guess::remedy(&part)
-        )));
+        )];
+        reasons.extend(coverage.gaps.iter().filter(|gap| *gap.end() >= since).map(describe_gap));
+        return Err(UndoError::Refused(reasons.join("; ")));
     }
 
     notes.extend(gap_notes(coverage, since));
@@ -281,10 +283,6 @@ async fn choose_deletion<'a>(
         guesses.extend(guess::guess(cluster, &sources, &part, request, &mut facts).await?);
     }
     let first_revision = guesses.iter().map(|it| it.deletion.first.revision).min().unwrap_or(0);
-    let bounds = guesses.iter().map(|it| {
-        if choice.since_revision.is_some() { it.deletion.last } else { it.deletion.first }
-    });
-    let last_revision = bounds.map(|moment| moment.revision).max().unwrap_or(0);
 
     // The guess has looked only at the selection, and mostly at the timing of deletes. The ledger also knows why each
     // object was deleted. Use it to add the consequences of the guess, such as the contents of a namespace or a CRD, to
@@ -294,6 +292,11 @@ async fn choose_deletion<'a>(
     let history = History(&sources);
     let survey = Survey::read(cluster, history, selection, root, first_revision).await?;
     let ledger = &survey.ledger;
+    guesses.extend(guess_alongside(history, ledger, request, &guesses, &mut facts).await?);
+    let bounds = guesses.iter().map(|it| {
+        if choice.since_revision.is_some() { it.deletion.last } else { it.deletion.first }
+    });
+    let last_revision = bounds.map(|moment| moment.revision).max().unwrap_or(0);
     let mut consequences = LossSet::new();
     let mut accident = LossSet::new();
     for Guess { deletion, .. } in &guesses {
@@ -330,12 +333,33 @@ async fn choose_deletion<'a>(
         first_revision,
         last_revision,
         is_cut_off: guesses.iter().any(|guess| guess.is_cut_off),
-        notes: guesses.iter().flat_map(|guess| guess.notes.clone()).collect(),
+        notes: guesses.iter().flat_map(Guess::notes).collect(),
     };
     if let [.., backup, Source::Cluster(_)] = sources[..] {
         chosen.take_newest_versions(history, backup.last_revision(), &guesses, choice).await?;
     }
     Ok(chosen)
+}
+
+/// Returns a further guess for each revision that has deleted newer keys together with keys of a backup, and adds the
+/// old versions of the newer keys to `facts`.
+async fn guess_alongside(
+    history: History<'_, '_>,
+    ledger: &Ledger,
+    request: &UndeleteRequest,
+    guesses: &[Guess],
+    facts: &mut Facts,
+) -> Result<Vec<Guess>, UndoError> {
+    let deletions = Vec::from_iter(guesses.iter().map(|guess| &guess.deletion));
+    let mut versions = BTreeMap::new();
+    let mut revisions = BTreeMap::<i64, BTreeSet<Bytes>>::new();
+    for loss in continuation::lost_alongside(ledger, &facts.wanted, request, &deletions) {
+        versions.insert(loss.key.clone(), loss.mod_revision);
+        revisions.entry(loss.began.revision).or_default().insert(loss.key.clone());
+    }
+    facts.wanted.extend(history.versions(&versions).await?);
+    let deletions = revisions.into_iter().map(|(revision, keys)| Deletion::at(revision, keys));
+    Ok(deletions.map(Guess::related).collect())
 }
 
 impl Chosen<'_> {
@@ -350,7 +374,13 @@ impl Chosen<'_> {
     ) -> Result<(), UndoError> {
         let ledger = &self.survey.ledger;
         let wanted = &mut self.facts.wanted;
-        let last = guesses.iter().map(|guess| guess.deletion.last.revision).max().unwrap_or(0);
+        let mut last = guesses.iter().map(|guess| guess.deletion.last.revision).max().unwrap_or(0);
+        if let Some(again) = continuation::last_plain_loss(ledger, wanted, choice)
+            && again > last.max(backup_end)
+        {
+            last = again;
+            self.last_revision = again;
+        }
         let mut losses = continuation::losses_to_undo(ledger, wanted, choice, last);
         losses.retain(|_, loss| loss.began.revision > backup_end);
         let differing = losses
@@ -359,7 +389,7 @@ impl Chosen<'_> {
         let differing = differing.map(|loss| (loss.key.clone(), loss.mod_revision)).collect();
         wanted.extend(history.versions(&differing).await?);
 
-        self.notes.extend(gap_notes(&ledger.coverage, self.first_revision));
+        self.notes.extend(gap_notes(&ledger.coverage, self.first_revision.min(backup_end + 1)));
         self.notes.extend(encryption_note(losses.values().copied(), self.first_revision));
 
         // An inferred deletion is dated just after the backup. The history shows when it has really begun.
