@@ -54,6 +54,11 @@ fn buffers() -> BufferSettings {
     BufferSettings::new(BYTES_MIN, SENT_BYTES_MIN)
 }
 
+/// A key in the metadata of `Status`. A request with this key asks whether snapshots wait for a slot. If they do, the
+/// response has a decimal number, which changes whenever one of the snapshots ahead of them makes progress. While
+/// authentication is enabled, only a caller with the role `root` gets that number.
+pub const SNAPSHOT_QUEUE: &str = "quorate-snapshot-queue";
+
 /// Keys with their values, and events.
 pub mod mvccpb {
     tonic::include_proto!("mvccpb");

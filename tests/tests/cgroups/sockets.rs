@@ -205,6 +205,10 @@ fn thousand_slow_listers_all_finish() -> Result<()> {
             let mut client = RawClient::connect(&member.server.address().into())?;
             client.call(path, &list)?;
             clients.push(client);
+            // On a slow machine, the first clients would otherwise count as stopped before the last one has connected.
+            if clients.len() % 50 == 0 {
+                clients.iter_mut().try_for_each(|client| client.read(50_000))?;
+            }
         }
         member.check_while_reading(&mut clients, 1_000_000, 600_000)?;
     }

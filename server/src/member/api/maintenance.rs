@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
+use quorate_proto::SNAPSHOT_QUEUE;
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use quorate_proto::etcdserverpb::{
@@ -19,7 +20,7 @@ use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use super::request::Command;
-use super::snapshot::{SNAPSHOT_QUEUE, SnapshotStream, Snapshots};
+use super::snapshot::{SnapshotStream, Snapshots};
 use super::unavailable;
 use crate::config::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::logic::mvcc::Rows;

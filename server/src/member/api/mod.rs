@@ -63,7 +63,6 @@ mod watch_turns;
 
 pub(crate) use access::audit::CallDetails;
 pub use local_client::KeyWatch;
-pub(crate) use snapshot::SNAPSHOT_QUEUE;
 
 // The paths of release 0.1.
 #[doc(hidden)]

@@ -7,7 +7,7 @@
 //!
 //! A request that waits for a slot gets no response until its turn, which may take as long as the slowest downloads.
 //! Its stream cannot say so, because etcd's clients take each message for a part of the file. So the client asks in the
-//! metadata of `Status`, under [`SNAPSHOT_QUEUE`].
+//! metadata of `Status`, under [`SNAPSHOT_QUEUE`](quorate_proto::SNAPSHOT_QUEUE).
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
@@ -49,11 +49,6 @@ const SLOT_POLL: Duration = Duration::from_millis(50);
 /// A snapshot may take one part in so many of the free memory, to find its length in the key index.
 const MEMORY_SHARE: usize = 8 * SNAPSHOTS_MAX;
 
-/// A key in the metadata of `Status`. A request with this key asks whether snapshots wait for a slot. If they do, the
-/// response has a decimal number, which changes whenever one of the snapshots ahead of them makes progress. While
-/// authentication is enabled, only a caller with the role `root` gets that number.
-pub(crate) const SNAPSHOT_QUEUE: &str = "quorate-snapshot-queue";
-
 pub(crate) type SnapshotStream = Judged<ReceiverStream<Result<SnapshotResponse, Status>>>;
 type Messages = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
@@ -79,7 +74,7 @@ impl Snapshots {
         }
     }
 
-    /// Returns the number for [`SNAPSHOT_QUEUE`], or `None` if no request waits for a slot.
+    /// Returns the number for [`SNAPSHOT_QUEUE`](quorate_proto::SNAPSHOT_QUEUE), or `None` if no request waits for a slot.
     pub(super) fn queue_progress(&self) -> Option<u64> {
         let is_waiting = self.queue.available_permits() < WAITING_MAX && !self.has_free_slot();
         is_waiting.then(|| self.steps.load(Relaxed))

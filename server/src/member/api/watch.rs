@@ -68,9 +68,7 @@ pub(crate) struct WatchStream {
     id: StreamId,
     /// `None` after the last request.
     requests: Option<Requests>,
-    progress_interval: Duration,
-    /// Set once a watcher wants progress notifications.
-    progress: Option<Interval>,
+    progress: ProgressTimer,
     /// History that a lagging watcher reads.
     scan: Option<Scan>,
     /// The present step of `scan`.
@@ -89,6 +87,13 @@ pub(crate) struct WatchStream {
     turns: Option<Turns>,
 }
 
+/// Times the progress notifications of a stream.
+struct ProgressTimer {
+    interval: Duration,
+    /// Set once a watcher wants progress notifications.
+    ticks: Option<Interval>,
+}
+
 impl WatchStream {
     fn new(context: Context, caller: Caller, id: StreamId) -> Self {
         context.verify_token(&caller);
@@ -102,8 +107,7 @@ impl WatchStream {
             caller,
             id,
             requests: None,
-            progress_interval: Duration::MAX,
-            progress: None,
+            progress: ProgressTimer { interval: Duration::MAX, ticks: None },
             scan: None,
             step: None,
             unsent: VecDeque::new(),
@@ -122,7 +126,7 @@ impl WatchStream {
         let id = hub(context.handle()).open_for_large(client_name(&caller));
         let mut stream = Self::new(context, caller, id);
         stream.requests = Some(requests);
-        stream.progress_interval = progress_interval;
+        stream.progress.interval = progress_interval;
         let handle = stream.context.handle().clone();
         stream.turns = Some(Turns::new(move || hub(&handle).renew_pin(id)));
         stream
@@ -408,8 +412,8 @@ impl WatchStream {
 
     fn start_progress(&mut self) {
         let jitter_percent = u32::try_from(self.id.number() % (JITTER_PERCENT + 1)).unwrap_or(0);
-        let period = self.progress_interval + self.progress_interval * jitter_percent / 100;
-        self.progress.get_or_insert_with(|| {
+        let period = self.progress.interval + self.progress.interval * jitter_percent / 100;
+        self.progress.ticks.get_or_insert_with(|| {
             let mut interval = tokio::time::interval_at(Instant::now() + period, period);
             interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             interval
@@ -417,7 +421,7 @@ impl WatchStream {
     }
 
     fn poll_progress(&mut self, cx: &mut TaskContext<'_>) {
-        let Some(progress) = &mut self.progress else { return };
+        let Some(progress) = &mut self.progress.ticks else { return };
         while progress.poll_tick(cx).is_ready() {
             hub(self.context.handle()).notify_progress(self.id);
         }

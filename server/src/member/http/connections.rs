@@ -25,7 +25,8 @@ use crate::config::{Http2Config, HttpConfig};
 use crate::member::grpc::RefusedStream;
 use crate::member::net::{
     Acceptor, Account, ClientMemory, ClientStream, ClientThreads, ConnectionLimit, Decrypted,
-    FRAME_BYTES_MAX, Intake, Listener, Metered, Presence, Share, Slot, SocketMemory, Stream,
+    FRAME_BYTES_MAX, Intake, Listener, Metered, Presence, Share, Slot, SocketMemory, SocketSender,
+    Stream,
 };
 use crate::telemetry::{IntGauge, Metrics};
 
@@ -82,6 +83,14 @@ impl Port {
         // A dropped sender stops the listener too.
         let _ = self.stop.clone().wait_for(|stop| *stop).await;
         self.drain.follow(account, intake).await
+    }
+
+    /// Keeps a connection that has ended with the member open, until its client has read the last responses.
+    async fn linger_at_stop(&self, closed: SocketSender, account: &Account, intake: &Intake) {
+        if *self.stop.borrow() {
+            let _unread_responses = account.hold_call();
+            intake.serve(closed.linger()).await;
+        }
     }
 
     /// Runs a connection, and keeps its socket on the account until the client has the last response.
@@ -261,10 +270,7 @@ async fn serve(
         let connection = Box::pin(intake.serve(link.serve(connection)));
         let end = presence.serve(probed, &intake, connection).await;
         tracing::debug!(?end, "connection ended");
-        if *port.stop.borrow() {
-            let _unread_responses = account.hold_call();
-            intake.serve(closed.linger()).await;
-        }
+        port.linger_at_stop(closed, &account, &intake).await;
     });
     tokio::select! {
         // An evicted connection must not run again: its calls have ended early, which a debug build of h2 can take for a bug.

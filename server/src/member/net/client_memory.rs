@@ -341,8 +341,8 @@ impl Account {
         self.owner.sent_bytes.load(Relaxed)
     }
 
-    /// Notes the responses that wait in the socket. Returns whether they hold the next ones back.
-    pub(super) fn note_backlog(&self, backlog: Backlog) -> bool {
+    /// Notes the responses that wait in the socket.
+    pub(super) fn note_backlog(&self, backlog: Backlog) {
         let Owner { flags, is_backed_up, drained, .. } = &*self.owner;
         let taken_bytes = self.sent_bytes().saturating_sub(backlog.queued_bytes as u64);
         flags.taken_bytes.store(taken_bytes, Relaxed);
@@ -355,7 +355,6 @@ impl Account {
         if is_backed_up.swap(is_full, Relaxed) && !is_full {
             drained.notify_waiters();
         }
-        self.is_held_back()
     }
 
     /// Returns whether the send pool is tight, and this socket already has its part.

@@ -36,7 +36,7 @@ const READ_AHEAD_BYTES: usize = 16 << 10;
 /// Each response of HTTP/1 begins with these bytes, whatever its status and version.
 const RESPONSE_PREFIX: &[u8] = b"HTTP/1.";
 
-/// So many pings probe a connection for half a minute.
+/// The member probes a connection for half a minute with this number of pings.
 const UNANSWERED_PINGS_MAX: usize = 32;
 /// Once the member has read so many bytes after a ping, the client's socket has had room for the reply.
 const PING_REPLY_BYTES_MAX: usize = 8 << 20;

@@ -32,10 +32,11 @@ use crate::platform;
 /// Queues count in steps of this size, so that small requests cost neither a system call nor a timer.
 const STEP_BYTES: usize = 16 << 10;
 /// The time between two measurements of a connection without traffic. It doubles from the first value to the second.
+///
+/// Only a measurement shows a waiting response that its socket has drained. So that response loses at most as much time as the socket
+/// has taken to drain, while a thousand stopped clients cost little CPU time.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The longest pause while responses wait for the socket to drain, which only a measurement shows.
-const HELD_BACK_PAUSE_MAX: Duration = Duration::from_millis(160);
 /// After a connection has ended, its client loses the rest of the last response if it takes none of it for this long.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -55,7 +56,7 @@ struct Queues {
 }
 
 /// The responses that have reached the socket, and not yet the client. Counts bytes, and not their memory.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(super) struct Backlog {
     pub(super) unsent_bytes: usize,
     /// Includes the bytes that are on their way.
@@ -75,18 +76,16 @@ impl SocketMemory {
     pub(crate) async fn follow(&self, account: &Account, intake: &Intake) -> Infallible {
         let mut held = account.hold_bytes(0);
         let mut pause = PAUSE_MIN;
-        let mut backlog = Backlog::default();
+        let mut queues = Queues::default();
         loop {
             // Even the first measurement can find bytes, which have arrived before the connection was accepted.
-            let queues = self.measure();
-            held.set_socket(queues.receive_bytes, queues.send_bytes);
-            let before = std::mem::replace(&mut backlog, self.backlog(queues));
-            if backlog != before {
+            let before = std::mem::replace(&mut queues, self.measure());
+            if queues.send_bytes != before.send_bytes {
                 pause = PAUSE_MIN;
             }
-            if account.note_backlog(backlog) {
-                pause = pause.min(HELD_BACK_PAUSE_MAX);
-            }
+            held.set_socket(queues.receive_bytes, queues.send_bytes);
+            let backlog = self.backlog(queues);
+            account.note_backlog(backlog);
 
             let traffic_bytes = intake.traffic_bytes();
             let has_traffic = || intake.traffic_bytes() - traffic_bytes >= STEP_BYTES as u64;

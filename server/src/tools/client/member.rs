@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use chrono::Utc;
+use quorate_proto::SNAPSHOT_QUEUE;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcdserverpb::{
     AuthStatusRequest, HashKvRequest, LeaseTimeToLiveRequest, RangeRequest, ResponseHeader,
@@ -27,7 +28,6 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{Connection, Credentials, is_lost};
-use crate::member::api::SNAPSHOT_QUEUE;
 use crate::telemetry::status_reason;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

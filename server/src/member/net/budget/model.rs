@@ -55,17 +55,22 @@ struct Slice {
     is_last: bool,
 }
 
-struct Client {
-    id: u64,
-    flags: Arc<Flags>,
-    held: Amount,
-    is_watcher: bool,
+/// The way in which a client reads its socket.
+struct Reader {
     bytes_per_second: usize,
     /// The client's window opens only after it has read so many bytes.
     window_step_bytes: usize,
     read_bytes: usize,
     /// The times at which the client stops reading, and resumes.
     pause: std::ops::Range<u64>,
+}
+
+struct Client {
+    id: u64,
+    flags: Arc<Flags>,
+    held: Amount,
+    is_watcher: bool,
+    reader: Reader,
     unread: VecDeque<Piece>,
     wait: Option<Wait>,
     sending: Option<Sending>,
@@ -100,10 +105,12 @@ impl Client {
             flags,
             held: Amount::default(),
             is_watcher: random.bool(),
-            bytes_per_second,
-            window_step_bytes: 1 << random.u32(10..18),
-            read_bytes: 0,
-            pause: stops_ms..stops_ms + pause_ms,
+            reader: Reader {
+                bytes_per_second,
+                window_step_bytes: 1 << random.u32(10..18),
+                read_bytes: 0,
+                pause: stops_ms..stops_ms + pause_ms,
+            },
             unread: VecDeque::new(),
             wait: None,
             sending: None,
@@ -114,9 +121,9 @@ impl Client {
     }
 
     fn may_be_closed(&self, now_ms: u64) -> bool {
-        let has_paused = !self.pause.is_empty()
-            && (self.pause.start..self.pause.end + RESUMED_MS).contains(&now_ms);
-        has_paused || self.bytes_per_second < ENOUGH_BYTES_PER_SECOND
+        let has_paused = !self.reader.pause.is_empty()
+            && (self.reader.pause.start..self.reader.pause.end + RESUMED_MS).contains(&now_ms);
+        has_paused || self.reader.bytes_per_second < ENOUGH_BYTES_PER_SECOND
     }
 
     fn is_done(&self) -> bool {
@@ -197,14 +204,16 @@ impl Client {
     }
 
     fn read(&mut self, now_ms: u64) {
-        if self.pause.contains(&now_ms) {
+        if self.reader.pause.contains(&now_ms) {
             return;
         }
-        self.read_bytes += self.bytes_per_second * STEP_MS as usize / 1000;
-        if self.read_bytes >= self.window_step_bytes.min(self.socket_bytes.max(1) * 8) {
-            let taken_bytes = self.read_bytes.min(self.socket_bytes);
+        self.reader.read_bytes += self.reader.bytes_per_second * STEP_MS as usize / 1000;
+        if self.reader.read_bytes >= self.reader.window_step_bytes.min(self.socket_bytes.max(1) * 8)
+        {
+            let taken_bytes = self.reader.read_bytes.min(self.socket_bytes);
             self.socket_bytes -= taken_bytes;
-            self.read_bytes = (self.read_bytes - taken_bytes).min(self.window_step_bytes);
+            self.reader.read_bytes =
+                (self.reader.read_bytes - taken_bytes).min(self.reader.window_step_bytes);
             self.flags.taken_bytes.fetch_add(taken_bytes as u64, Relaxed);
         }
     }
@@ -293,7 +302,7 @@ impl Model {
         for closed in self.clients.extract_if(.., |client| client.flags.is_evicted.load(Relaxed)) {
             self.budget.change(closed.id, closed.held, Amount::default());
             if !closed.may_be_closed(now_ms) {
-                let speed = closed.bytes_per_second;
+                let speed = closed.reader.bytes_per_second;
                 return Err(format!("a client that reads {speed} B/s is closed at {now_ms} ms"));
             }
         }
@@ -305,7 +314,8 @@ impl Model {
 
     fn run(mut self) -> Result<(), String> {
         // A client that trickles may take as long as it likes while no other client waits for it.
-        let must_finish = |client: &&Client| client.bytes_per_second >= ENOUGH_BYTES_PER_SECOND;
+        let must_finish =
+            |client: &&Client| client.reader.bytes_per_second >= ENOUGH_BYTES_PER_SECOND;
         while self.now_ms < 10_000 || !self.clients.iter().filter(must_finish).all(Client::is_done)
         {
             self.step()?;
