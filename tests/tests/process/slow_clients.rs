@@ -209,6 +209,18 @@ fn only_stopped_clients_are_closed() -> Outcome {
     Ok(())
 }
 
+/// The pool holds about ten of the stopped clients at a time, so a list that queued behind them would see most of them closed.
+#[test]
+fn ordinary_client_passes_a_queue_of_stopped_clients() -> Outcome {
+    let (server, address) = start()?;
+    let mut stopped = listers(&address, 200, RANGE)?;
+    raw::read_until(&mut [], 0, |_| Ok(server.log().contains(CLOSED)))?;
+    ensure!(Session::open(&server.url())?.range(list())?.0.kvs.len() == LISTED_KEYS);
+    let closed = raw::count_closed(&mut stopped);
+    ensure!(closed < 100, "the list has waited for {closed} stopped clients");
+    Ok(())
+}
+
 /// Each stranger would need three minutes for the piece in its turn.
 #[test]
 fn clients_that_trickle_cannot_hold_every_turn() -> Outcome {

@@ -12,12 +12,13 @@
 //!   memory beforehand. `turns` shares the room that the first kind leaves.
 //!
 //! A client that does not read would keep its turns for ever. `pace` tells such a *stopped* client from a slow one, and
-//! `closing` closes it once other clients wait for its memory.
+//! `closing` closes it once other clients wait for its memory. `express` lets ordinary clients pass a flood of them.
 //!
 //! An *elastic* budget has a quarter of the process' memory for sure. Beyond that, it takes the memory that is really free,
 //! except for a reserve. So a member closes no connection that it has memory for. The budget follows a changed memory limit.
 
 mod closing;
+mod express;
 #[cfg(test)]
 mod model;
 mod pace;

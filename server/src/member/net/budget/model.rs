@@ -331,6 +331,7 @@ impl Model {
         }
         self.clients.iter().for_each(|client| self.budget.close(client.id));
         let left_bytes = Pool::ALL.map(|pool| self.budget.pools.bytes(pool));
+        assert_eq!(self.budget.pools.lanes.bytes, [0, 0]);
         assert_eq!((self.budget.bytes, self.budget.requests, left_bytes), (0, 0, [0, 0]));
         Ok(())
     }

@@ -8,7 +8,7 @@
 //! store  -->  rows that are read and encoded     -->  slices in hyper, write buffers, the socket  -->  client
 //! ```
 //!
-//! The last quarter is left for new requests and for small responses, which need no turn.
+//! The last quarter is left for new requests, for small responses, which need no turn, and for the lanes of `express`.
 //!
 //! A pool is *tight* once it holds an eighth of the room, or a response waits in it. Until then, responses take as much as
 //! they like, so a member with enough memory sends at full speed. A tight pool hands out the rest sparingly:
@@ -30,6 +30,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use tokio::sync::oneshot;
 
+use super::express::{Lane, Lanes, SHORT_TURN_MS_MAX};
 use super::pace::{BYTES_PER_SECOND_MIN, LAG_MS_MAX};
 use super::{Budget, Connection};
 use crate::member::fair::{Client, FairQueue, Ticket};
@@ -86,6 +87,7 @@ pub(super) struct Pools {
     /// The sum of [`ConnectionTurns::socket_bytes`].
     pub(super) socket_bytes: usize,
     waiting: [FairQueue<Waiter>; 2],
+    pub(super) lanes: Lanes,
     /// The time until which an [`Admission::Later`] counts as a waiter.
     deferred_until_ms: [u64; 2],
     /// The number of references to each value.
@@ -111,11 +113,15 @@ pub(super) struct ConnectionTurns {
     pub(super) socket_bytes: usize,
     /// The most bytes in the socket that stem from turns which have ended.
     covered_bytes: usize,
+    /// The lane for the next turn in the read pool.
+    lane: Lane,
 }
 
 struct Grant {
     own_bytes: usize,
     shared: Vec<SharedValue>,
+    /// Set if the turn has passed the queue.
+    lane: Option<Lane>,
     /// The time at which the turn began, or became the oldest of its connection.
     since_ms: u64,
     /// [`Connection::taken_bytes`] at that time.
@@ -252,6 +258,9 @@ impl Pools {
 
     fn add(&mut self, pool: Pool, grant: &Grant) {
         self.turn_bytes[pool as usize] += grant.own_bytes;
+        if let Some(lane) = grant.lane {
+            self.lanes.bytes[lane as usize] += grant.all_bytes();
+        }
         for value in &grant.shared {
             let references = self.shared.entry(*value).or_default();
             *references += 1;
@@ -263,6 +272,9 @@ impl Pools {
 
     fn subtract(&mut self, pool: Pool, grant: &Grant) {
         self.turn_bytes[pool as usize] -= grant.own_bytes;
+        if let Some(lane) = grant.lane {
+            self.lanes.bytes[lane as usize] -= grant.all_bytes();
+        }
         for value in &grant.shared {
             let references = self.shared.get_mut(value).expect("the grant was added");
             *references -= 1;
@@ -313,7 +325,8 @@ impl Budget {
     /// Returns whether a turn fits. One that is larger than half of the pool needs only that half, or it might never begin.
     fn fits(&self, pool: Pool, bytes: usize) -> bool {
         let bytes_max = self.pool_bytes_max(pool);
-        self.pools.bytes(pool) + bytes.min(bytes_max / 2) <= bytes_max
+        let lane_bytes = if pool == Pool::Read { self.pools.lanes.bytes.iter().sum() } else { 0 };
+        self.pools.bytes(pool).saturating_sub(lane_bytes) + bytes.min(bytes_max / 2) <= bytes_max
     }
 
     /// Returns whether a response waits for memory in `pool`: in the queue, or for the pool to stop being tight.
@@ -363,6 +376,10 @@ impl Budget {
         let ticket = self.pools.waiting[pool as usize].push(client, bytes as u64, waiter);
         let connection = self.connections.get_mut(&id).expect("an exempt connection never waits");
         connection.turns.waiting.insert(number, (pool, ticket));
+        if pool == Pool::Read {
+            let lane = connection.turns.lane;
+            self.offer_lane(lane, id, number, bytes);
+        }
         // The new waiter may be the first, and fit.
         self.rebalance();
         Admission::Queued(number, granted)
@@ -372,18 +389,26 @@ impl Budget {
     pub(in crate::member::net) fn force_turn(&mut self, id: u64, pool: Pool, bytes: usize) -> u64 {
         self.clock += 1;
         let number = self.clock;
-        if self.begin_turn(id, pool, number, bytes) {
+        if self.begin_turn(id, pool, number, bytes, None) {
             self.rebalance();
         }
         number
     }
 
     /// Returns false if the connection is not in the budget.
-    fn begin_turn(&mut self, id: u64, pool: Pool, number: u64, bytes: usize) -> bool {
+    fn begin_turn(
+        &mut self,
+        id: u64,
+        pool: Pool,
+        number: u64,
+        bytes: usize,
+        lane: Option<Lane>,
+    ) -> bool {
         let Some(connection) = self.connections.get_mut(&id) else { return false };
         let grant = Grant {
             own_bytes: bytes,
             shared: Vec::new(),
+            lane,
             since_ms: self.now_ms,
             taken_bytes: connection.taken_bytes(),
         };
@@ -415,8 +440,11 @@ impl Budget {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if let Some(grant) = connection.turns.remove(pool, number) {
             self.pools.subtract(pool, &grant);
-            if pool == Pool::Send {
-                connection.note_slice_sent(number, grant.own_bytes, self.now_ms);
+            let was_short = self.now_ms - grant.since_ms <= SHORT_TURN_MS_MAX;
+            match pool {
+                Pool::Send => connection.note_slice_sent(number, grant.own_bytes, self.now_ms),
+                Pool::Read if was_short => connection.turns.lane = Lane::Fast,
+                Pool::Read => connection.turns.lane = Lane::Unproven,
             }
         } else if let Some((_, ticket)) = connection.turns.waiting.remove(&number) {
             self.pools.waiting[pool as usize].remove(ticket);
@@ -431,16 +459,30 @@ impl Budget {
                 && self.fits(pool, bytes as usize)
                 && let Some(waiter) = self.pools.waiting[pool as usize].pop()
             {
-                let is_open = self.begin_turn(waiter.connection, pool, waiter.number, waiter.bytes);
-                assert!(is_open, "a connection that ends takes its waiters out of the queue");
-                // Fails if the response is being dropped, which then ends the turn.
-                let _ = waiter.grant.send(());
+                self.grant(pool, waiter, None);
             }
         }
+        self.fill_lanes();
         let is_for_probes = self.usual_bytes.is_some();
         if !is_for_probes {
             self.publish_pressure();
         }
+    }
+
+    /// Begins the turn `number` ahead of the queue of the read pool. Does nothing if that turn no longer waits.
+    pub(super) fn grant_through(&mut self, lane: Lane, id: u64, number: u64) {
+        let waiting =
+            self.connections.get(&id).and_then(|connection| connection.turns.waiting.get(&number));
+        let Some(&(pool, ticket)) = waiting else { return };
+        let waiter = self.pools.waiting[pool as usize].remove(ticket).expect("the turn waits");
+        self.grant(pool, waiter, Some(lane));
+    }
+
+    fn grant(&mut self, pool: Pool, waiter: Waiter, lane: Option<Lane>) {
+        let is_open = self.begin_turn(waiter.connection, pool, waiter.number, waiter.bytes, lane);
+        assert!(is_open, "a connection that ends takes its waiters out of the queue");
+        // Fails if the response is being dropped, which then ends the turn.
+        let _ = waiter.grant.send(());
     }
 
     /// Writes only what has changed, because each response on each thread reads these values.
