@@ -29,6 +29,8 @@ const ELECTION_MS_MAX: u64 = 50_000;
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
 const WARNING_UNARY_REQUEST_DEFAULT: Duration = Duration::from_millis(300);
 const WATCH_PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
+/// Replaces that default with `--quorate-compact-when-full`.
+const WATCH_PROGRESS_INTERVAL_SHORT_HISTORY: Duration = Duration::from_secs(5);
 const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Returns the configuration, or all its faults.
@@ -124,7 +126,14 @@ fn corruption_checks(settings: &Settings, features: &[FeatureGate]) -> Corruptio
 
 fn watch_progress_interval(settings: &Settings, notices: &mut Vec<String>) -> Duration {
     const NAME: &str = "watch-progress-notify-interval";
-    match settings.duration(NAME) {
+    let interval = settings.duration(NAME);
+    let is_unset = settings.is_default(NAME) || interval.is_zero();
+    match interval {
+        // An idle watch resumes from the last revision that it was told. A flood may compact that revision within
+        // seconds, and the client would then have to list all its keys again.
+        _ if is_unset && settings.flag("quorate-compact-when-full") => {
+            WATCH_PROGRESS_INTERVAL_SHORT_HISTORY
+        }
         Duration::ZERO => WATCH_PROGRESS_INTERVAL_DEFAULT,
         interval if interval < WATCH_PROGRESS_INTERVAL_MIN => {
             notices.push(format!("{} must be at least 100ms; using 100ms", settings.label(NAME)));
@@ -306,7 +315,8 @@ fn storage(settings: &Settings) -> StorageConfig {
             0 => Some(QUOTA_BYTES_DEFAULT),
             bytes => u64::try_from(bytes).ok(),
         },
-        quota_auto_disarm: settings.flag("quota-auto-disarm"),
+        quota_auto_disarm: settings.flag("quota-auto-disarm")
+            || settings.flag("quorate-compact-when-full"),
         window_bytes: buffer_bytes("quorate-window-bytes"),
         cache_bytes,
     }

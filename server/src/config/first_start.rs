@@ -122,6 +122,7 @@ pub(super) fn read(settings: &Settings, notices: &mut Vec<String>) -> (InitialCl
         drops_v2,
         avoids_slow_disks,
         when_cut_off,
+        compacts_when_full: settings.flag("quorate-compact-when-full"),
         quotas,
     };
     (cluster, join)

@@ -158,6 +158,8 @@ pub struct JoinConfig {
     /// Whether the member compares its disk with the others. The other released structs cannot gain a field.
     pub(crate) avoids_slow_disks: bool,
     pub(crate) when_cut_off: WhenCutOff,
+    /// Whether the leader compacts history before it fills the store.
+    pub(crate) compacts_when_full: bool,
     /// The file with the quotas per prefix, which may be in `start_dir`.
     pub(crate) quotas: Option<QuotaSource>,
 }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use crate::config::{AutoCompaction, Config, REQUEST_BYTES_MAX, process_memory};
 use crate::logic::consensus;
 use crate::logic::mvcc::Limits;
-use crate::logic::replica::{self, FlushLimits, LeaseConfig, LogLimits, MembershipConfig};
+use crate::logic::replica::{
+    self, FlushLimits, LeaseConfig, LogLimits, MembershipConfig, SpaceLimits,
+};
 use crate::logic::state_machine::Member;
 use crate::member::runtime::{Options, Setup, Survival};
 use crate::storage::data_dir::MadeWith;
@@ -111,6 +113,12 @@ pub(super) fn options(config: &Config, setup: &Setup, segment_bytes: u64) -> io:
         lease_ttl_min_s: lease_ttl_min_s(election),
         index_file_interval_bytes: INDEX_FILE_INTERVAL_BYTES,
     })
+}
+
+/// Returns the limits of `--quorate-compact-when-full`, if the member has that setting and a quota.
+pub(super) fn space_limits(config: &Config) -> Option<SpaceLimits> {
+    let quota_bytes = config.storage.quota_bytes.filter(|_| config.join.compacts_when_full)?;
+    Some(SpaceLimits::new(quota_bytes, config.limits.request_bytes_max as u64))
 }
 
 fn replica_config(

@@ -35,6 +35,9 @@ const FLUSH_STEP_ROWS: usize = 4000;
 /// The number of rows that one step of a rewrite copies.
 const REWRITE_STEP_ROWS: usize = 2000;
 
+/// The steps in which a hash may read rows, a megabyte each, although writes wait for its compaction.
+const URGENT_HASH_READS_MAX: usize = 16;
+
 /// The minimum number of flushes between two rewrites that no client requested.
 const REWRITE_RETRY_FLUSHES: u32 = 100;
 
@@ -78,6 +81,10 @@ pub struct Flusher {
     hash: Option<HashRead>,
     /// The last compaction of the current series of hashes.
     hashes_end: i64,
+    /// The steps in which the current series has read rows.
+    hash_reads: usize,
+    /// The last compaction that went on without its hash, because writes needed its space.
+    unhashed: i64,
     rewrite: Rewriting,
 }
 
@@ -200,6 +207,8 @@ impl Flusher {
         let mut flusher = Self {
             hash: None,
             hashes_end: 0,
+            hash_reads: 0,
+            unhashed: i64::MIN,
             fs: PacedFs::shared(fs, store.pacer()),
             options,
             view,
@@ -335,14 +344,24 @@ impl Flusher {
     /// Hashes the keys at each scheduled compaction, as `HashKV` answers also after it. The compactions wait for these hashes.
     /// They cannot begin before, because the owner does not know yet that their schedule is durable.
     fn begin_hashes(&mut self) {
-        if self.hash.is_none() && !self.rewrite.is_stopping {
+        let is_skipped = self.view.compact_revision() <= self.unhashed;
+        if self.hash.is_none() && !self.rewrite.is_stopping && !is_skipped {
             // Later compactions get their hashes after these have begun. Otherwise none might ever begin.
             self.hashes_end = self.view.compact_revision();
+            self.hash_reads = 0;
             self.hash = self.view.hash_compaction(self.hashes_end);
         }
     }
 
     fn hash_step(&mut self, mut hash: HashRead) -> Result<Step, FlusherError> {
+        // The first hash after a start reads the whole store, which can take minutes. It only serves a later comparison
+        // of the members, which leaves out a member without that hash, as after any restart.
+        self.hash_reads += usize::from(hash.reads_rows());
+        let is_long = self.hash_reads > self.view.bounds().step(URGENT_HASH_READS_MAX);
+        if is_long && self.view.needs_space() {
+            self.unhashed = self.hashes_end;
+            return Ok(Step::Busy);
+        }
         match hash.step(&self.store.reader()) {
             Ok(None) => self.hash = Some(hash),
             Ok(Some(result)) => {

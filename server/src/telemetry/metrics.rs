@@ -237,6 +237,14 @@ metrics! {
         scrubs: IntCounter =
             "quorate_state_store_scrubs_total", "Scrubs that have read the whole state store without a finding.";
     }
+    full_store: FullStoreMetrics {
+        live_bytes: IntGauge =
+            "quorate_live_bytes", "Size of the newest version of each key, and of the leases. No compaction frees it.";
+        has_setting: IntGauge =
+            "quorate_compact_when_full", "1 if this member compacts history before it fills the store.";
+        early_compactions: IntCounter =
+            "quorate_early_compactions_total", "Compactions that this member proposed because the store was nearly full.";
+    }
     slow_disks: SlowDiskMetrics {
         is_slow: IntGaugeVec =
             "quorate_member_disk_slow", "1 for each member whose disk is much slower than the others.",

@@ -132,6 +132,16 @@ impl Compaction {
         self.batches.iter().any(|batch| !batch.rows.is_empty())
     }
 
+    /// Returns whether the last compaction has yet to remove rows from the index.
+    pub(super) fn has_index_work(&self) -> bool {
+        self.scheduled > self.indexed
+    }
+
+    /// Returns whether the last compaction cannot begin or finish before another flush.
+    pub(super) fn awaits_flush(&self) -> bool {
+        self.scheduled > self.in_flush.0 || self.has_deletions()
+    }
+
     pub(super) fn wants_flush(&self) -> bool {
         self.has_deletions() || self.finished > self.in_store.1
     }

@@ -217,6 +217,16 @@ impl KeySpace {
         Sizes { in_use_bytes, total_bytes: in_use_bytes + self.compaction.undeleted_bytes() }
     }
 
+    /// Returns the part of [`Sizes::in_use_bytes`] in the newest rows of live keys.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        self.index.live_bytes()
+    }
+
+    /// Returns the part of [`Sizes::in_use_bytes`] in tombstones.
+    pub(crate) fn tombstone_bytes(&self) -> u64 {
+        self.index.tombstone_bytes()
+    }
+
     /// Returns `revision` if it can be read. 0 or less stands for the current revision.
     ///
     /// # Errors
@@ -324,6 +334,16 @@ impl KeySpace {
     /// was its last in the index.
     pub fn compact_step(&mut self, steps_max: usize, oldest_pin: Option<i64>) -> Option<i64> {
         self.compaction.step(&mut self.index, steps_max, oldest_pin)
+    }
+
+    /// Returns whether the last compaction has yet to remove rows from the index, which lowers [`Sizes::in_use_bytes`].
+    pub(crate) fn is_compacting_index(&self) -> bool {
+        self.compaction.has_index_work()
+    }
+
+    /// Returns whether the last compaction cannot begin or finish before another flush.
+    pub(crate) fn compaction_awaits_flush(&self) -> bool {
+        self.compaction.awaits_flush()
     }
 
     /// Returns whether compacted rows wait for a flush that deletes them.

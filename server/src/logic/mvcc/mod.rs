@@ -48,12 +48,14 @@
 //! read/          a range from top to bottom (read/mod.rs, read/range.rs); pins, hashes and whole histories
 //! compare        the compares of transactions
 //! compaction     the steps of a compaction
+//! history_cut    the revision at which a compaction frees a given number of bytes
 //! tally          running sums of some prefixes, for quotas
 //! index_file     the index file, which makes the next start fast
 //! ```
 
 mod compaction;
 mod compare;
+mod history_cut;
 mod index;
 mod index_file;
 mod key_space;
@@ -69,6 +71,7 @@ mod window;
 mod write;
 
 pub use compare::CompareRead;
+pub(crate) use history_cut::HistoryCut;
 pub use index::IndexChunkError;
 pub(crate) use index::{KeyRows, RowSize};
 pub(crate) use index_file::IndexedRow;

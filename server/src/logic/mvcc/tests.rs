@@ -1,6 +1,7 @@
 //! Tests of the key space as a whole. The simulator in `tests/` compares it with a model.
 
 mod compaction;
+mod history_cut;
 mod reads;
 pub(crate) mod store;
 mod writes;

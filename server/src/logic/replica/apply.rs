@@ -125,11 +125,15 @@ impl Replica {
     fn apply_command(&mut self, entry: Entry, effects: &mut Vec<Effect>) -> Result<u64, Fatal> {
         let request = Request::decode(entry.data)
             .map_err(|source| FatalError::Command { index: entry.index, source })?;
+        let before = self.before_apply(&request.command);
         let mut keys = self.view.write();
         let applied = self.machine.apply(request, &mut keys, self.rows.as_ref());
         let unflushed_bytes = keys.unflushed_bytes();
         drop(keys);
         let application = applied.map_err(FatalError::Rows)?;
+        if let Some(before) = before {
+            self.note_applied(&before);
+        }
         self.answer(application, effects);
         Ok(unflushed_bytes)
     }

@@ -76,7 +76,9 @@ impl Replica {
         let sent =
             Sent { index, begun_tick, index_bytes: self.progress.applied_bytes, until_tick: None };
         self.leadership.lagging.members.insert(to, sent);
-        effects.push(Effect::SendState { to, capture: Box::new(self.capture()) });
+        let capture = Box::new(self.capture());
+        capture.history.mark_transfer();
+        effects.push(Effect::SendState { to, capture });
     }
 
     pub(super) fn state_sent(&mut self, to: u64) {

@@ -24,6 +24,7 @@ mod apply;
 mod compaction;
 mod contact;
 mod disks;
+mod early_compaction;
 mod event;
 mod flushing;
 #[cfg(feature = "simulation")]
@@ -37,6 +38,7 @@ mod only_voter;
 mod proposals;
 mod reads;
 mod ready;
+mod room;
 mod survival;
 #[cfg(test)]
 mod tests;
@@ -66,6 +68,7 @@ pub(crate) use compaction::RevisionAge;
 pub(crate) use contact::Contact;
 pub use disks::DiskReport;
 pub(crate) use disks::{Rating, Syncs};
+pub(crate) use early_compaction::EarlyCompaction;
 pub use event::{
     Capture, Committed, Effect, Event, Persist, Published, RaftState, Reply, RequestError,
     RequestId, TimeToLive,
@@ -75,6 +78,9 @@ pub use leases::{LEASE_KEYS_MAX, LEASES_MAX, LeaseConfig};
 pub use membership::MembershipConfig;
 pub(crate) use only_voter::{Reverted, needs_several_voters};
 pub(crate) use proposals::{Observer, Proposer};
+#[doc(hidden)]
+pub use room::SpaceLimits;
+pub(crate) use room::{Relief, Room, Ruling};
 pub use survival::{
     LeaveRequest, PeerData, PeerRound, PeerState, Stamp, SurvivorProcess, SurvivorWait, Verdict,
     rejoin_patience,
@@ -286,7 +292,8 @@ impl Replica {
     ///    note the contact with the leader or the quorum.
     /// 9. Free memory: trim the raft log, compact history, and evict flushed rows. Each is a short step, so
     ///    that requests do not wait.
-    /// 10. Flush if it is due. The batch then contains the deletions of step 9 as well.
+    /// 10. Work towards an early compaction, if the store is nearly full.
+    /// 11. Flush if it is due. The batch then contains the deletions of step 9 as well.
     ///
     /// # Errors
     /// [`Fatal`]: the process must end.
@@ -303,6 +310,7 @@ impl Replica {
         self.campaign_if_alone(effects);
         self.update_contact();
         self.free_memory();
+        self.compact_early();
         self.flush_if_due(effects);
         Ok(())
     }
@@ -311,7 +319,7 @@ impl Replica {
     pub fn has_work(&self) -> bool {
         let can_apply = !self.progress.is_idle() && !self.is_apply_paused();
         let can_free_memory = self.view.compaction_runnable() || self.view.is_evictable();
-        can_apply || self.leases.has_work() || can_free_memory
+        can_apply || self.leases.has_work() || can_free_memory || self.has_early_work()
     }
 
     /// Returns whether a new linearizable read would only wait, because earlier reads wait for the leader's answer.
@@ -399,7 +407,9 @@ impl Replica {
             self.raise_no_space();
         }
         if self.no_space.is_disarm_check_due(elapsed_ms) && self.consensus.is_leader() {
-            for disarm in self.no_space.disarm(self.sizes().in_use_bytes, &self.machine) {
+            let used_bytes =
+                self.room().map_or(self.sizes().in_use_bytes, |room| room.fill.used_bytes);
+            for disarm in self.no_space.disarm(used_bytes, &self.machine) {
                 self.pending.proposals.add_internal(disarm);
             }
         }

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 
+use super::early_compaction::EarlyCompactor;
 use super::event::{Effect, Reply, RequestError, RequestId};
 use crate::logic::state_machine::{Alarm, AlarmKind, StateMachine, internal};
 
@@ -15,7 +16,6 @@ const REFUSED_MAX: usize = 10_000;
 /// The time between two checks whether the alarm can be disarmed.
 const DISARM_INTERVAL_MS: u64 = 5_000;
 
-#[derive(Debug)]
 pub(super) struct NoSpaceAlarm {
     /// The NOSPACE alarm of this member.
     alarm: Alarm,
@@ -28,6 +28,8 @@ pub(super) struct NoSpaceAlarm {
     next_proposal_tick: u64,
     /// Refused writes with the ticks at which they time out, ascending.
     refused: Vec<(RequestId, u64)>,
+    /// Prevents the alarm, with `--quorate-compact-when-full`.
+    pub(super) early: Option<EarlyCompactor>,
 }
 
 impl NoSpaceAlarm {
@@ -39,6 +41,7 @@ impl NoSpaceAlarm {
             disk_is_low: false,
             next_proposal_tick: 0,
             refused: Vec::new(),
+            early: None,
         }
     }
 

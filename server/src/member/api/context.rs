@@ -7,7 +7,7 @@ use std::time::Instant;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_proto::etcdserverpb::ResponseHeader;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 use super::access::Verifiers;
@@ -28,7 +28,7 @@ use crate::member::fair::FairSemaphore;
 use crate::member::net::{CallMemory, confirm_caller};
 use crate::member::quota::{Quotas, Reservation};
 use crate::member::runtime::handle::{
-    Claim, Committed, Handle, Lane, PROPOSAL_BYTES_MIN, RequestError,
+    Claim, Committed, Handle, Lane, PROPOSAL_BYTES_MIN, RequestError, Shortage,
 };
 use crate::telemetry::Metrics;
 
@@ -66,6 +66,9 @@ struct Detached {
 
 /// The memory of the requests that outlive their calls.
 const DETACHED_BYTES_MAX: usize = 8 << 20;
+
+/// The time for which a full store may keep a connection unread. The shortest lease is renewed with more time to spare.
+const UNREAD_MS_MAX: u64 = 1000;
 
 /// The most steps of reads that wait for the disk at the same time.
 const READING_STEPS_MAX: usize = 8;
@@ -275,19 +278,53 @@ impl Context {
         // Frees the memory of the request, which may be large, before the wait.
         drop(command);
 
-        let _turn = caller.account.turn(counted_bytes).await;
-        confirm_caller().await;
-        let lane = if is_reserved {
-            Lane::Reserved
-        } else {
-            Lane::for_load(caller.account.proposal_bytes() + apply_cost)
-        };
-        let claim = Claim { client, lane, cost };
         let handle = self.handle();
-        let ended = reservation.map(|reservation| keep_reserved(handle.clone(), reservation));
-        let proposed = handle.propose_in_turn(claim, bytes, caller.observer.clone(), ended).await;
+        let proposed = async {
+            loop {
+                let turn = caller.account.turn(counted_bytes).await;
+                confirm_caller().await;
+                let lane = if is_reserved {
+                    Lane::Reserved
+                } else {
+                    Lane::for_load(caller.account.proposal_bytes() + apply_cost)
+                };
+                match handle.take_turn(Claim { client, lane, cost }, &bytes).await? {
+                    Ok(admitted) => {
+                        let observer = caller.observer.clone();
+                        let ended = reservation.map(|kept| keep_reserved(handle.clone(), kept));
+                        return handle.propose_in_turn(admitted, bytes, observer, ended).await;
+                    }
+                    // Without the box, each write would carry the memory of the rare case.
+                    Err(shortage) => {
+                        Box::pin(self.await_room(caller, turn, bytes.len(), shortage)).await?;
+                    }
+                }
+            }
+        };
+        let proposed = proposed.await;
         timer.observe(started, proposed.is_ok());
         proposed.map_err(Refusal::from)
+    }
+
+    /// Waits until the store has room for a command of `bytes`, which has the `turn` of its connection.
+    ///
+    /// A connection whose turns are all taken is not read, and it may carry the keep-alives of leases. So the write gives
+    /// its turn back, and counts against another limit of its connection. A write beyond that limit keeps its turn, which
+    /// slows its client for the moment that a compaction usually takes, and is refused if the wait lasts longer.
+    async fn await_room(
+        &self,
+        caller: &Caller,
+        turn: OwnedSemaphorePermit,
+        bytes: usize,
+        shortage: Shortage,
+    ) -> Result<(), RequestError> {
+        match caller.account.try_wait_for_room(bytes) {
+            Some(_waiting) => {
+                drop(turn);
+                self.handle().await_room(shortage, None).await
+            }
+            None => self.handle().await_room(shortage, Some(UNREAD_MS_MAX)).await,
+        }
     }
 
     /// Counts a request that reads so many ranges.

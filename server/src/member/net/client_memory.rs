@@ -96,6 +96,8 @@ struct Owner {
 /// Gives turns to the requests of one connection, in the order of their arrival.
 struct Turns {
     proposals: Arc<Semaphore>,
+    /// The writes that wait for room in the store. They have the same limit as the proposals.
+    without_room: Semaphore,
     proposal_bytes_max: usize,
     logins: Semaphore,
     responses: WaitingResponses,
@@ -260,6 +262,7 @@ impl Turns {
         let proposal_bytes_max = (budget_bytes / 8).clamp(PROPOSAL_BYTES_MIN, PROPOSAL_BYTES_MAX);
         Self {
             proposals: Arc::new(Semaphore::new(proposal_bytes_max)),
+            without_room: Semaphore::new(proposal_bytes_max),
             proposal_bytes_max,
             logins: Semaphore::new(LOGINS_MAX),
             responses: WaitingResponses::default(),
@@ -441,6 +444,12 @@ impl Account {
     /// Returns the bytes of the proposals that have their [`Account::turn`], or the limit if others wait for it.
     pub(crate) fn proposal_bytes(&self) -> usize {
         self.owner.turns.proposal_bytes_max - self.owner.turns.proposals.available_permits()
+    }
+
+    /// Counts a write that waits for room in the store, until the permit is dropped. Returns `None` beyond the limit.
+    pub(crate) fn try_wait_for_room(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+        let Turns { without_room, proposal_bytes_max, .. } = &self.owner.turns;
+        without_room.try_acquire_many(bytes.min(*proposal_bytes_max) as u32).ok()
     }
 
     /// Waits for the turn of a login. So one connection cannot fill the queue for passwords.

@@ -160,6 +160,7 @@ impl RepairRpc for Service {
 
         let capture = handle.capture().await;
         let capture = capture.map_err(|error| Status::unavailable(error.to_string()))?;
+        capture.history.mark_transfer();
         let lost = CancellationToken::new();
         let _ends_transfer = lost.clone().drop_guard();
         let apply_level = greeting.apply_level;

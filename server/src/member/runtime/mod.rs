@@ -6,6 +6,7 @@
 //! - A [`ReadJob`] reads old entries for a lagging member in the background.
 //! - [`DiskReports`] carries the comparison of the members' disks between the threads.
 //! - `pacing` decides when background writes yield to the WAL.
+//! - `room_report` tells waiting writes and the logs about the room in the store.
 //! - `repair` replaces a damaged state store by the state of a peer.
 //! - `revision_ages` lets automatic compaction continue after a restart.
 //! - [`handle`] connects the API, the peers and the status pages to the owner.
@@ -23,6 +24,7 @@ pub(crate) mod recovery;
 #[doc(hidden)]
 pub mod repair;
 mod revision_ages;
+mod room_report;
 mod scrub_pace;
 pub(crate) mod survivor;
 mod thread;
@@ -37,7 +39,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::logic::mvcc::{DamagedRow, Rows, RowsError};
-use crate::logic::replica::{self, Fatal, LogLimits, Replica};
+use crate::logic::replica::{self, Fatal, LogLimits, Replica, SpaceLimits};
 use crate::logic::state_machine::{CommandError, FatalError, RestoreError};
 use crate::logic::watch::Hub;
 use crate::member::runtime::handle::{Handle, Parts, PeerNetwork, Watches};
@@ -225,6 +227,14 @@ pub struct Core {
     tick_clock: owner::TickClock,
 }
 
+impl Core {
+    /// Turns on `--quorate-compact-when-full`. Public for the simulator.
+    #[doc(hidden)]
+    pub fn compact_when_full(&mut self, limits: SpaceLimits) {
+        self.replica.compact_when_full(limits);
+    }
+}
+
 /// The connections of a member to the rest of the process.
 pub struct Connections {
     pub metrics: Arc<Metrics>,
@@ -316,11 +326,26 @@ pub fn start(
     metrics: Arc<Metrics>,
     peers: Arc<dyn PeerNetwork>,
 ) -> Result<Running, RunError> {
+    start_with(setup, recovered, options, None, metrics, peers)
+}
+
+/// As [`start`], with the limits of `--quorate-compact-when-full`, for which the released [`Options`] have no field.
+pub(crate) fn start_with(
+    setup: &Setup,
+    recovered: Recovered,
+    options: Options,
+    space_limits: Option<SpaceLimits>,
+    metrics: Arc<Metrics>,
+    peers: Arc<dyn PeerNetwork>,
+) -> Result<Running, RunError> {
     let (work, queue) = flusher_thread::queue();
     let tick = options.tick;
     let connections = Connections { metrics, peers, rewrites: work.clone() };
     let assembled = assemble(setup, recovered, options, connections)?;
     let Assembled { handle, worker, data_dir, mut core } = assembled;
+    if let Some(limits) = space_limits {
+        core.compact_when_full(limits);
+    }
     let data_dir = Arc::new(data_dir);
     let flusher = FlusherThread::spawn(worker, (work, queue), data_dir.clone())?;
     let ages = AgeRecorder::start(setup.fs.clone(), data_dir.clone(), tick, &mut core.replica)

@@ -19,6 +19,7 @@ use super::leader_log::LeaderLog;
 use super::log::{LogWriter, SegmentJob};
 use super::log_reader::{LogReader, ReadJob, ReaderThread};
 use super::revision_ages::AgeRecorder;
+use super::room_report;
 use super::thread::Thread;
 use super::time_slice::TimeSlice;
 use super::timings::Timings;
@@ -221,10 +222,11 @@ impl BackgroundWork for Threads {
 
 impl<B: BackgroundWork> Owner<B> {
     pub fn new(core: Core, handle: Handle, background: B) -> Self {
-        let Core { replica, log, log_reader, timings, leader_log, tick_clock } = core;
+        let Core { mut replica, log, log_reader, timings, leader_log, tick_clock } = core;
         publish_members(&replica, &handle);
         handle.publish_alarms(replica.alarms());
         handle.publish_voters(&replica.committed_voters());
+        room_report::publish(&mut replica, &handle);
         Self {
             replica,
             handle,
@@ -299,6 +301,7 @@ impl<B: BackgroundWork> Owner<B> {
         self.handle.tick_admission();
         self.replica.pause_leases(self.handle.takes_no_renewals());
         self.replica.handle(Event::Tick { elapsed_ms }, &mut self.effects)?;
+        self.replica.tick_room(elapsed_ms, self.handle.tick_room(elapsed_ms));
         self.log.compare_disks(&mut self.replica, &self.handle, elapsed_ms);
         Ok(())
     }
@@ -382,6 +385,7 @@ impl<B: BackgroundWork> Owner<B> {
             let turn = began.elapsed();
             self.timings.traced.answered(&self.effects, turn);
             let applied_before = self.published.raft.applied_index;
+            room_report::publish(&mut self.replica, &self.handle);
             self.publish(turn);
             self.handle.publish_contact(&self.replica, self.tick_clock.total_ms);
             self.balance_flusher();
@@ -407,7 +411,8 @@ impl<B: BackgroundWork> Owner<B> {
         let is_lagging = self.replica.is_flusher_lagging();
         self.handle.report_flusher_lag(is_lagging);
         let awaits_compaction = self.handle.awaits_compaction(self.published.compact_finished);
-        let needs_space = awaits_compaction || self.replica.lacks_space();
+        let needs_space =
+            awaits_compaction || self.replica.lacks_space() || self.handle.view().needs_space();
         // A stop first waits for the open calls, such as a defragmentation, and only then reaches this thread.
         let is_stopping = self.is_stopping || self.handle.is_leaving();
         self.log.pacing.set_urgent(is_lagging || needs_space || is_stopping);

@@ -39,6 +39,8 @@ impl Child {
 pub(super) struct Inserted {
     /// The change of the number of live keys.
     pub(super) live_change: i64,
+    /// The cost of the put that was the newest row of its key before, or 0.
+    pub(super) hidden_bytes: u64,
     /// The right part of the subtree, if it has split.
     pub(super) split: Option<Child>,
 }
@@ -177,12 +179,12 @@ impl Inner {
         let child = &mut self.children[at];
         child.live = child.live.checked_add_signed(live_change).expect("a live key was counted");
         child.newest_main = child.newest_main.max(main);
-        let Some(right) = inserted.split else { return Inserted { live_change, split: None } };
+        let Some(right) = inserted.split else { return inserted };
         child.live -= right.live;
         self.search.insert(at, &right.low, |at| &self.children[at + 1].low);
         self.children.insert(at + 1, right);
         let split = (self.children.len() > FANOUT).then(|| self.split(at));
-        Inserted { live_change, split }
+        Inserted { split, ..inserted }
     }
 
     /// Removes and returns the right part of this node, after the child at the position `at` has split.

@@ -19,7 +19,7 @@
 //!
 //! In reading order: [`entry`] has one key with its rows, [`older_rows`] the rows before its newest. [`tree`]
 //! orders the keys, in nodes of type [`inner`] and [`leaf`], which [`search`] searches. [`codec`] encodes
-//! index files. [`usage`] adds up the rows of each key.
+//! index files. [`usage`] adds up the bytes of rows.
 
 mod codec;
 mod entry;
@@ -45,6 +45,7 @@ use self::entry::{Compacted, Entry, RowMeta};
 use self::last_rows::LastRows;
 use self::leaf::Retain;
 use self::tree::{PushError, Target, Tree};
+use self::usage::RowBytes;
 pub(crate) use self::usage::{KeyRows, UnfinishedKey};
 use super::{KeyRange, RangeEnd, Revision, RowKey};
 
@@ -85,7 +86,7 @@ pub(crate) struct ResumePosition {
 #[derive(Debug)]
 pub(crate) struct Index {
     tree: Tree,
-    rows_bytes: u64,
+    bytes: RowBytes,
     /// The last compaction that has passed all keys, or 0. A key without a row since then has a single put left.
     compacted_main: i64,
     pub(super) last_rows: LastRows,
@@ -93,7 +94,12 @@ pub(crate) struct Index {
 
 impl Index {
     pub(crate) fn new() -> Self {
-        Self { tree: Tree::new(), rows_bytes: 0, compacted_main: 0, last_rows: LastRows::default() }
+        Self {
+            tree: Tree::new(),
+            bytes: RowBytes::default(),
+            compacted_main: 0,
+            last_rows: LastRows::default(),
+        }
     }
 
     /// Adds a version of a key.
@@ -177,7 +183,17 @@ impl Index {
 
     /// Returns the sum of [`super::Row::cost_bytes`] of all rows.
     pub(crate) fn rows_bytes(&self) -> u64 {
-        self.rows_bytes
+        self.bytes.all
+    }
+
+    /// Returns the part of [`Index::rows_bytes`] in the newest rows of live keys.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        self.bytes.live
+    }
+
+    /// Returns the part of [`Index::rows_bytes`] in tombstones.
+    pub(crate) fn tombstone_bytes(&self) -> u64 {
+        self.bytes.tombstones
     }
 
     /// Calls `visit` for the keys of `range` that are visible at `at`, in order, until it returns `false`.
@@ -271,7 +287,7 @@ impl Index {
         assert!(steps_max > 0, "a step without keys makes no progress");
         let (mut keys_left, mut rows_left) = (steps_max, steps_max);
         let mut next = None;
-        let rows_bytes = &mut self.rows_bytes;
+        let bytes = &mut self.bytes;
         let start = from.map_or(Bound::Unbounded, Bound::Included);
         let since_main = self.compacted_main;
         self.tree.retain(start, since_main, &mut |entry| {
@@ -279,7 +295,7 @@ impl Index {
                 true => Compacted::Partly,
                 false if entry.newest_main() < since_main => Compacted::Completely,
                 false => entry.compact(upto, rows_left, &mut |row| {
-                    *rows_bytes -= row.cost_bytes();
+                    bytes.remove_history(row);
                     rows_left -= 1;
                     removed.push((row.row_key(), row.stored_bytes()));
                 }),
@@ -395,8 +411,10 @@ impl Index {
             let all = entry.rows_within(Revision::default(), Revision::end_of(i64::MAX));
             match order {
                 Ordering::Greater => {
+                    let mut hidden_bytes = 0;
                     for row in all {
-                        self.rows_bytes += row.cost_bytes();
+                        self.bytes.add(&row, hidden_bytes);
+                        hidden_bytes = if row.is_tombstone() { 0 } else { row.cost_bytes() };
                         self.last_rows.add(row.revision());
                     }
                     self.tree.append(entry);
@@ -440,8 +458,8 @@ impl Index {
     }
 
     fn push(&mut self, key: &[u8], row: RowMeta, target: Target) -> Result<(), PushError> {
-        self.tree.push(key, row, target)?;
-        self.rows_bytes += row.cost_bytes();
+        let hidden_bytes = self.tree.push(key, row, target)?;
+        self.bytes.add(&row, hidden_bytes);
         self.last_rows.add(row.revision());
         Ok(())
     }

@@ -291,7 +291,8 @@ proptest! {
             restored.check();
             // The index can encode and decode everything that it accepted.
             let bounds = ChunkBounds { keys_max: 3, rows_max: 3, bytes_max: 100 };
-            prop_assert_eq!(copy(&restored, bounds, NOW).0.rows_bytes(), restored.rows_bytes());
+            let sums = |index: &Index| [index.rows_bytes(), index.live_bytes(), index.tombstone_bytes()];
+            prop_assert_eq!(sums(&copy(&restored, bounds, NOW).0), sums(&restored));
         }
     }
 }

@@ -95,16 +95,17 @@ impl Tree {
         }
     }
 
-    /// Adds the newest row of `key`. An error changes nothing.
+    /// Adds the newest row of `key`. Returns the cost of the live row that it hides, or 0. An error changes nothing.
     pub(super) fn push(
         &mut self,
         key: &[u8],
         row: RowMeta,
         target: Target,
-    ) -> Result<(), PushError> {
+    ) -> Result<u64, PushError> {
         let inserted = self.root.push(key, row, target)?;
+        let hidden_bytes = inserted.hidden_bytes;
         self.update_root(inserted);
-        Ok(())
+        Ok(hidden_bytes)
     }
 
     /// Adds an entry without a search. Its key is above [`Tree::last`].
@@ -259,9 +260,10 @@ fn push_to_leaf(
             if target == Target::Live && !was_live {
                 return Err(PushError::NotLive);
             }
+            let hidden_bytes = if was_live { entry.latest().cost_bytes() } else { 0 };
             entry.push(row).map_err(|NotNewer| PushError::NotNewer)?;
             let live_change = i64::from(entry.is_live()) - i64::from(was_live);
-            Ok(Inserted { live_change, split: None })
+            Ok(Inserted { live_change, hidden_bytes, split: None })
         }
         Err(_) if target == Target::Live => Err(PushError::NotLive),
         Err(at) => Ok(insert_into_leaf(leaf, at, Entry::new(key, row))),
@@ -274,7 +276,7 @@ fn insert_into_leaf(leaf: &mut Leaf, at: usize, entry: Entry) -> Inserted {
         let low = separator(leaf, &right);
         Child::new(low, right.live(), Node::Leaf(Box::new(right)))
     });
-    Inserted { live_change, split }
+    Inserted { live_change, hidden_bytes: 0, split }
 }
 
 /// Returns the shortest lower bound of `right`: above all keys of `left`, and at most the first key of

@@ -1,11 +1,43 @@
-//! Adds up the rows of each key, in steps. A key with many rows takes several steps.
+//! Adds up the bytes of rows: of the whole index as it changes, and of each key or revision in steps. A key with many rows
+//! takes several steps.
+
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use super::Index;
-use super::entry::Entry;
+use super::entry::{Entry, RowMeta};
+use super::{Index, ResumePosition};
 use crate::logic::mvcc::stored::Numbers;
 use crate::logic::mvcc::{KeyRange, Revision, Row};
+
+/// The sums over all rows of the index, in the bytes of [`Row::cost_bytes`].
+#[derive(Debug, Default)]
+pub(super) struct RowBytes {
+    pub(super) all: u64,
+    /// The newest rows of live keys.
+    pub(super) live: u64,
+    pub(super) tombstones: u64,
+}
+
+impl RowBytes {
+    /// Adds the newest row of a key, whose live row had `hidden_bytes` before.
+    pub(super) fn add(&mut self, row: &RowMeta, hidden_bytes: u64) {
+        self.all += row.cost_bytes();
+        self.live -= hidden_bytes;
+        if row.is_tombstone() {
+            self.tombstones += row.cost_bytes();
+        } else {
+            self.live += row.cost_bytes();
+        }
+    }
+
+    pub(super) fn remove_history(&mut self, row: &RowMeta) {
+        self.all -= row.cost_bytes();
+        if row.is_tombstone() {
+            self.tombstones -= row.cost_bytes();
+        }
+    }
+}
 
 /// The sums over the rows of one key, in the bytes of [`Row::cost_bytes`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -124,5 +156,52 @@ impl Index {
             rows_left > 0
         })?;
         Some(UnfinishedKey { key, counted })
+    }
+
+    /// Calls `visit` for each row that a compaction at the end of `mains` frees, with the oldest revision at which a
+    /// compaction frees the row, and with its cost. Leaves out keys without a row since the start of `mains`.
+    ///
+    /// Examines about `steps_max` keys and rows from the position `from` on. Returns the next position, or `None` at the end.
+    pub(crate) fn freed_rows(
+        &self,
+        from: Option<&ResumePosition>,
+        steps_max: usize,
+        mains: RangeInclusive<i64>,
+        visit: &mut dyn FnMut(i64, u64),
+    ) -> Option<ResumePosition> {
+        let mut range = KeyRange::all();
+        if let Some(from) = from {
+            range.start = from.key.clone();
+        }
+        let upto = Revision::end_of(*mains.end());
+        // The key of the position often has no more rows.
+        let keys_max = steps_max.saturating_add(1);
+        let mut rows_left = steps_max;
+        let mut last_row = upto;
+        let key = self.visit_changed(&range, None, keys_max, *mains.start(), &mut |entry| {
+            let resumed = from.filter(|from| from.key == entry.key());
+            let after = resumed.map_or(Revision::default(), |from| from.row);
+            let mut previous = entry.newest_upto(after);
+            for row in entry.rows_within(after, upto) {
+                let main = row.revision().main;
+                // A tombstone is freed at its own revision only if that revision has put the key again.
+                let is_hidden =
+                    |older: &RowMeta| !older.is_tombstone() || older.revision().main == main;
+                if let Some(older) = previous.replace(row).filter(is_hidden) {
+                    visit(main, older.cost_bytes());
+                }
+                let is_last_of_main = || entry.newest_upto(Revision::end_of(main)) == Some(row);
+                if row.is_tombstone() && main < upto.main && is_last_of_main() {
+                    visit(main + 1, row.cost_bytes());
+                }
+                rows_left -= 1;
+                if rows_left == 0 {
+                    last_row = row.revision();
+                    return false;
+                }
+            }
+            true
+        })?;
+        Some(ResumePosition { key, row: last_row })
     }
 }

@@ -250,6 +250,11 @@ impl HashRead {
         Ok(matches!(self.phase, Phase::Done).then_some(self.result))
     }
 
+    /// Returns whether the next step may read the state store.
+    pub(crate) fn reads_rows(&self) -> bool {
+        matches!(self.phase, Phase::HashRows { .. })
+    }
+
     fn collect_visible(&mut self) -> Result<(), ReadError> {
         let Phase::CollectVisible { at, after, found_key } = &mut self.phase else { return Ok(()) };
         let compacted = self.result.compact_revision;

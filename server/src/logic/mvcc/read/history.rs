@@ -195,6 +195,11 @@ impl History {
         self.pin.name_client(client);
     }
 
+    /// Marks the history as that of a state transfer, which [`View::expire_transfers`] may end.
+    pub(crate) fn mark_transfer(&self) {
+        self.pin.mark_transfer();
+    }
+
     /// Returns whether the history is still readable.
     pub fn is_pinned(&self) -> bool {
         self.pin.is_valid()

@@ -30,6 +30,7 @@ mod sorted;
 mod spans;
 mod usage;
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
@@ -73,6 +74,8 @@ pub struct View {
     hashes: hash::KeptHashes,
     last_spans: hash::KeptSpans,
     flushed_spans: Mutex<hash::FlushedSpans>,
+    /// Writes wait for the next compaction, or fail until it has run.
+    needs_space: AtomicBool,
     bounds: Bounds,
 }
 
@@ -110,6 +113,7 @@ impl View {
             hashes: hash::KeptHashes::default(),
             last_spans: hash::KeptSpans::default(),
             flushed_spans: Mutex::default(),
+            needs_space: AtomicBool::new(false),
         })
     }
 
@@ -179,6 +183,25 @@ impl View {
     /// Shortens the time for which watchers delay an urgent compaction, because a write waits for it.
     pub(crate) fn hurry_watchers(&self) {
         self.pins.hurry_watchers();
+    }
+
+    /// Does the same as [`View::hurry_watchers`], but ends no watch at once.
+    pub(crate) fn shorten_watchers_delay(&self) {
+        self.pins.shorten_watchers_delay();
+    }
+
+    /// Ends the state transfers that delay a compaction.
+    pub(crate) fn expire_transfers(&self) {
+        self.pins.expire_transfers(self.compact_revision());
+    }
+
+    /// Tells the flusher whether writes depend on the next compaction.
+    pub(crate) fn set_needs_space(&self, needs_space: bool) {
+        self.needs_space.store(needs_space, Relaxed);
+    }
+
+    pub(crate) fn needs_space(&self) -> bool {
+        self.needs_space.load(Relaxed)
     }
 
     /// Returns whether clients delay the compaction at `revision`.

@@ -17,6 +17,9 @@
 //! therefore expires once puts have taken seven eighths of the remaining space, or half of it if a write waits already.
 //! Other watchers have [`FULL_STALL_MS_MAX`] while a write waits. A cleanup puts nothing, and so ends no watch early.
 //!
+//! With `--quorate-compact-when-full`, a write waits for free space and is not refused. Each watcher then has those
+//! [`FULL_STALL_MS_MAX`], and `replica/early_compaction.rs` also limits state transfers.
+//!
 //! A client may also wait for the compaction, in `compact --physical` or `defrag`. A watcher that has stopped reading must not
 //! fail that call, so its pin then expires after [`AWAITED_STALL_MS_MAX`]. The watcher is cancelled as compacted, and its client
 //! lists again. Watchers that keep reading, lists and backups keep the limits of the table. The member sees a client read
@@ -32,7 +35,7 @@
 //! A pin only moves up. So a reader that finds its pin valid after a read has missed no row.
 //! Pins delay only the deletions of this member. They change no result of an entry, so all members still agree.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 
@@ -77,6 +80,8 @@ struct Registered {
     clients: BTreeMap<u64, Client>,
     /// The clients whose pins expired since the last [`Pins::take_stalled`], with the pinned revisions.
     stalled: Vec<(i64, String)>,
+    /// The ids of the pins of state transfers, to which the limits for clients do not apply.
+    transfers: BTreeSet<u64>,
     urgent: Option<UrgentCompaction>,
     /// The number of [`CompactionWait`]s.
     waiting_calls: usize,
@@ -200,9 +205,13 @@ impl Pins {
 
     /// Ends the pins of watchers that fill the store. Other watchers have [`FULL_STALL_MS_MAX`] from now.
     pub(super) fn hurry_watchers(&self) {
-        let registered = &mut *self.0.lock();
-        registered.expire(|_, client, _| client.is_some_and(|client| client.fills_store));
-        let Registered { now_ms, urgent: Some(urgent), .. } = registered else { return };
+        self.0.lock().expire(|_, client, _| client.is_some_and(|client| client.fills_store));
+        self.shorten_watchers_delay();
+    }
+
+    /// Lets watchers delay an urgent compaction for at most [`FULL_STALL_MS_MAX`] from now.
+    pub(super) fn shorten_watchers_delay(&self) {
+        let Registered { now_ms, urgent: Some(urgent), .. } = &mut *self.0.lock() else { return };
         urgent.watchers_deadline_ms = urgent.watchers_deadline_ms.min(*now_ms + FULL_STALL_MS_MAX);
     }
 
@@ -251,6 +260,12 @@ impl Pins {
     /// Ends the reads of clients that keep a compaction at `compact_revision` from its work.
     pub(super) fn expire_clients(&self, compact_revision: i64) {
         self.0.lock().expire(|revision, client, _| client.is_some() && revision < compact_revision);
+    }
+
+    /// Ends the state transfers that keep a compaction at `compact_revision` from its work.
+    pub(super) fn expire_transfers(&self, compact_revision: i64) {
+        let Registered { pins, transfers, .. } = &mut *self.0.lock();
+        pins.retain(|(revision, id), _| *revision >= compact_revision || !transfers.contains(id));
     }
 
     /// Takes the names of the clients whose pins have expired, and whose revision is below `compact_revision`.
@@ -347,6 +362,11 @@ impl Pin {
         );
     }
 
+    /// Marks the pin as that of a state transfer to another member.
+    pub(super) fn mark_transfer(&self) {
+        self.view.pins.0.lock().transfers.insert(self.id);
+    }
+
     /// Names the client, and gives the pin the end of [`View::pin_for_stream`], unless it ends earlier.
     pub(crate) fn hand_to_client(&self, client: String) {
         let ms_max = client_read_ms_max(self.view.sizes().total_bytes);
@@ -423,5 +443,6 @@ impl Drop for Pin {
         let mut registered = self.view.pins.0.lock();
         registered.pins.remove(&(self.revision(), self.id));
         registered.clients.remove(&self.id);
+        registered.transfers.remove(&self.id);
     }
 }

@@ -44,6 +44,9 @@ pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
     space.db_total_bytes.set(status.sizes.db_size_bytes.load(Relaxed) + own_bytes);
     space.db_in_use_bytes.set(status.sizes.db_size_in_use_bytes.load(Relaxed) + own_bytes);
     space.db_file_bytes.set(status.sizes.db_file_bytes.load(Relaxed));
+    metrics.full_store.live_bytes.set(gauge(handle.live_bytes()) + own_bytes);
+    metrics.full_store.has_setting.set(handle.compacts_when_full().into());
+    raise(&metrics.full_store.early_compactions, handle.early_compactions());
     metrics.own.auth_revision.set(gauge(handle.auth().revision()));
     metrics.own.raft_term.set(gauge(status.raft.term.load(Relaxed)));
     raise(&metrics.own.dropped_log_lines, telemetry::dropped_log_lines());

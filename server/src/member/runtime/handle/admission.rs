@@ -17,6 +17,7 @@
 //! | a write under a quota | `api::quotas` | the quota's rate, or the outcome of writes near its limit | its deadline |
 //! | a write | `net::presence` | its connection to read a cancellation that may follow the write | 8 MiB of reading. After a half-close, a round trip |
 //! | a write | this module | its turn in the window | its deadline. Without any debt (`fair`), one write of each other connection |
+//! | a write that does not fit the quota | `space`, without any turn | an early compaction | its deadline |
 //! | a write | Raft | a leader, and a quorum | the request timeout. A flood adds at most a second |
 //! | a linearizable read | this module, and Raft | one of [`READS_MAX`] permits, and a round of heartbeats | the request timeout |
 //! | a piece of a large reply | `net::turn` | memory | until earlier pieces are sent, or their stopped clients are closed |
@@ -37,6 +38,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::space::{SharedRoom, Shortage, Space};
 use super::window::Window;
 use super::{Committed, Handle, Observer, OpenCall, RequestError};
 use crate::member::fair::{Client, FairSemaphore, Permit};
@@ -87,6 +89,13 @@ pub(super) struct Admission {
     pace: Mutex<Pace>,
     /// The newest compaction for which a write has waited, because the write did not fit the quota.
     pub(super) awaited_compaction: AtomicI64,
+    pub(super) room: Arc<SharedRoom>,
+}
+
+/// A command that may enter Raft.
+pub(crate) struct Admitted {
+    turn: Permit,
+    space: Space,
 }
 
 /// The facts that decide the capacity of the queue.
@@ -127,6 +136,7 @@ impl Default for Admission {
             reads: FairSemaphore::new(READS_MAX),
             pace: Mutex::new(pace),
             awaited_compaction: AtomicI64::new(i64::MIN),
+            room: Arc::default(),
         }
     }
 }
@@ -169,18 +179,16 @@ impl Drop for InRaft {
 }
 
 impl Handle {
-    /// Proposes a client's command in its turn. `ended` gets the outcome if the command has entered the owner's queue, even
-    /// after this future is dropped. So does the `observer`, which also waits beyond the timeout of the request.
+    /// Waits for the turn of a client's command. Gives the turn back if the store has no room for the command, and the caller
+    /// then waits in [`Handle::await_room`].
     ///
     /// # Errors
-    /// As [`Handle::propose`].
-    pub(crate) async fn propose_in_turn(
+    /// [`RequestError::Timeout`] if the writes before this one get no replies.
+    pub(crate) async fn take_turn(
         &self,
         claim: Claim,
-        command: Bytes,
-        observer: Option<Observer>,
-        ended: Option<impl FnOnce(&Proposed) + Send + 'static>,
-    ) -> Proposed {
+        command: &Bytes,
+    ) -> Result<Result<Admitted, Shortage>, RequestError> {
         let admission = &self.shared.admission;
         let semaphore =
             if claim.lane == Lane::Reserved { &admission.reserved } else { &admission.queue };
@@ -188,13 +196,28 @@ impl Handle {
             Some(turn) => turn,
             None => self.wait_for_turn(semaphore, claim.client, claim.cost).await?,
         };
+        Ok(self.take_space(command).map(|space| Admitted { turn, space }))
+    }
+
+    /// Proposes a client's command in its turn. `ended` gets the outcome if the command has entered the owner's queue, even
+    /// after this future is dropped. So does the `observer`, which also waits beyond the timeout of the request.
+    ///
+    /// # Errors
+    /// As [`Handle::propose`].
+    pub(crate) async fn propose_in_turn(
+        &self,
+        Admitted { turn, space }: Admitted,
+        command: Bytes,
+        observer: Option<Observer>,
+        ended: Option<impl FnOnce(&Proposed) + Send + 'static>,
+    ) -> Proposed {
         // This future holds the call, because `InRaft` outlives it.
         let call = OpenCall::default();
         let proposal = self.prepare(command, call.proposer(observer)).await?;
         let handle = self.clone();
         InRaft(Some(Box::pin(async move {
             let proposed = handle.submit_measured(proposal).await;
-            drop(turn);
+            drop((turn, space));
             ended.into_iter().for_each(|ended| ended(&proposed));
             proposed
         })))
@@ -273,12 +296,12 @@ mod tests {
             let client = Client { user: 0, connection };
             let claim = Claim { client, lane: Lane::for_load(bytes), cost: bytes };
             let ended = None::<fn(&Proposed)>;
-            assert!(
-                handle
-                    .propose_in_turn(claim, vec![0; bytes].into(), None, ended)
-                    .now_or_never()
-                    .is_none()
-            );
+            let command = Bytes::from(vec![0; bytes]);
+            let write = async {
+                let admitted = handle.take_turn(claim, &command).await?.unwrap();
+                handle.propose_in_turn(admitted, command.clone(), None, ended).await
+            };
+            assert!(write.now_or_never().is_none());
         }
         handle.queue().waiting_count()
     }

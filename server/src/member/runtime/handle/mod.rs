@@ -13,6 +13,7 @@ mod peer_runtime;
 mod peers;
 mod queue;
 mod rollback;
+mod space;
 mod status;
 mod wakeups;
 mod window;
@@ -47,6 +48,7 @@ pub use members::ChangeError;
 pub(crate) use peer_runtime::PeerRuntime;
 pub use peers::{Answer, Asked, AskedLevel, Hash, PeerNetwork, Question};
 pub use queue::{Batch, OwnerQueue, QueueError, Request, Stop, Waiter};
+pub(crate) use space::Shortage;
 pub use status::{LogSync, Status};
 pub use wakeups::{Replies, Watches};
 
@@ -536,8 +538,9 @@ impl Handle {
         if has_alarm || free_bytes == 0 {
             self.view().make_compaction_urgent();
         }
-        // Under the alarm, writes fail with or without the watchers.
-        if !has_alarm && free_bytes < FREE_BYTES_MAX.min(quota_bytes / 4) {
+        // Under the alarm, writes fail with or without the watchers. With early compaction, they fail in neither case.
+        let is_nearly_full = free_bytes < FREE_BYTES_MAX.min(quota_bytes / 4);
+        if !has_alarm && is_nearly_full && !self.expects_relief() {
             self.view().limit_watchers(free_bytes);
         }
     }
@@ -561,6 +564,10 @@ impl Handle {
     fn fits_quota(&self, command: &Bytes) -> bool {
         const NEAR_BYTES: u64 = 1 << 20;
         let Some(quota_bytes) = self.shared.parts.quota_bytes else { return true };
+        if self.compacts_when_full() {
+            // `Handle::take_space` has judged each command of a client that adds to the store.
+            return true;
+        }
         let used = self.status().sizes.db_size_in_use_bytes.load(Ordering::Relaxed);
         let used_bytes = u64::try_from(used).unwrap_or(0);
         if used_bytes + command.len() as u64 * 2 + NEAR_BYTES < quota_bytes {

@@ -1,0 +1,83 @@
+//! The live bytes and the search for a compaction's revision, against a list of all rows.
+
+use proptest::prelude::*;
+
+use super::store::Store;
+use crate::logic::mvcc::{
+    DeleteRange, HistoryCut, KeyRange, KeySpace, Limits, Op, Put, Row, Txn, key_of_row,
+};
+
+/// The bytes of a value for one of a few keys, or `None` for a deletion.
+type Change = (u8, Option<usize>);
+
+fn change() -> impl Strategy<Value = Change> {
+    let value_bytes = prop_oneof![8 => 0..40usize, 1 => Just(5000usize)];
+    (0..5u8, prop::option::weighted(0.7, value_bytes))
+}
+
+fn apply(keys: &mut KeySpace, changes: &[Change]) {
+    let operation = |&(key, value_bytes): &Change| match value_bytes {
+        Some(bytes) => {
+            let value = Some(vec![b'v'; bytes].into());
+            Op::Put(Put { key: vec![b'a' + key].into(), value, lease: Some(0), prev_kv: false })
+        }
+        None => {
+            let keys = KeyRange::single(vec![b'a' + key].into());
+            Op::DeleteRange(DeleteRange { keys, prev_kv: false })
+        }
+    };
+    let success = changes.iter().map(operation).collect();
+    let txn = Txn { compares: Vec::new(), success, failure: Vec::new() };
+    keys.txn(&txn, &|_| true, &Store::default()).unwrap().unwrap();
+}
+
+/// Returns the bytes of the rows that etcd's compaction at `revision` leaves.
+fn kept_bytes(rows: &[Row], revision: i64) -> u64 {
+    let main = |row: &Row| row.key.revision().main;
+    let is_kept = |(at, row): &(usize, &Row)| {
+        let hides = |later: &Row| {
+            main(later) <= revision && key_of_row(&later.stored) == key_of_row(&row.stored)
+        };
+        let is_old_tombstone = row.key.is_tombstone() && main(row) < revision;
+        !is_old_tombstone && !rows[at + 1..].iter().any(hides)
+    };
+    rows.iter().enumerate().filter(is_kept).map(|(_, row)| row.cost_bytes()).sum()
+}
+
+proptest! {
+    #[test]
+    fn cut_is_the_oldest_revision_that_frees_the_goal(
+        revisions in prop::collection::vec(prop::collection::vec(change(), 1..4), 1..60),
+        compacted_percent in 0..80i64,
+        goal_percent in 0..110u64,
+    ) {
+        let mut keys = KeySpace::new(Limits::window(0));
+        apply(&mut keys, &[(0, Some(1))]);
+        revisions.iter().for_each(|changes| apply(&mut keys, changes));
+        let current = keys.current_revision();
+        let compacted = current * compacted_percent / 100;
+        keys.compact(compacted).unwrap();
+        let rows = keys.take_unflushed(usize::MAX).rows;
+        keys.flushed(current, &[]);
+        keys.compact_step(usize::MAX, None);
+
+        let used_bytes = kept_bytes(&rows, compacted);
+        let live_bytes = kept_bytes(&rows, current + 1);
+        prop_assert_eq!((keys.sizes().in_use_bytes, keys.live_bytes()), (used_bytes, live_bytes));
+
+        let goal_bytes = (used_bytes - live_bytes) * goal_percent / 100;
+        let mut cut = HistoryCut::new(&keys, goal_bytes);
+        let found = loop {
+            if let Some(found) = cut.step(&keys) {
+                break found;
+            }
+            // Writes go on during the search.
+            apply(&mut keys, &[(0, Some(3)), (1, None)]);
+        };
+        let freed_bytes = |revision| used_bytes - kept_bytes(&rows, revision);
+        let oldest = (compacted + 1..=current).find(|revision| freed_bytes(*revision) >= goal_bytes);
+        let oldest = oldest.unwrap_or(current);
+        prop_assert!((oldest..=current).contains(&found), "{found} instead of {oldest}");
+        prop_assert!(found == oldest || freed_bytes(found) * 100 <= goal_bytes * 104);
+    }
+}

@@ -1,0 +1,254 @@
+//! The thresholds of `--quorate-compact-when-full`, and the rule by which a write goes on, waits or is refused.
+//!
+//! The promise: while live data is below 85 % of the quota, no write fails for lack of space.
+//!
+//! ```text
+//! share of the quota    90 %                      95 %                    100 %
+//! ----------------------|-------------------------|-----------------------|
+//!                       the leader compacts       large writes wait       small writes wait
+//!                       half of the history       for that compaction     too
+//! ```
+//!
+//! A compaction is worth its cost only if history is at least 5 % of the quota. That holds for each store that is at 90 %
+//! with less than 85 % of live data, and for each store that is full with less than 95 %.
+//!
+//! # The reserve for small writes
+//!
+//! The last 5 % are kept for small writes, such as the Lease objects of Kubernetes. The size of the store alone cannot
+//! keep them: while a backup delays the compaction on one member, the other members have compacted and accept large
+//! writes again, which that member must apply too. So each member counts the small writes that it applies beyond 95 %, and
+//! admits small writes until they have used up the reserve, whatever the size of its store.
+
+/// The store is compacted from this share of the quota on, in percent.
+const COMPACT_PERCENT: u64 = 90;
+/// Large writes wait for a compaction from this share on.
+const LARGE_WRITES_PERCENT: u64 = 95;
+/// Less history than this share is not worth a compaction.
+const HISTORY_PERCENT_MIN: u64 = 5;
+/// From this share of live data on, the quota behaves as without early compaction.
+const LIVE_PERCENT_MAX: u64 = 95;
+/// A store is far above its quota beyond this share and [`EXCESS_BYTES`].
+const FAR_ABOVE_PERCENT: u64 = 150;
+/// The writes that are in flight when a store fills exceed the quota by less than this.
+const EXCESS_BYTES: u64 = 32 << 20;
+/// A write that adds at most so many bytes is small.
+const SMALL_WRITE_BYTES: u64 = 4 << 10;
+
+/// The sizes by which a member keeps history from filling its store. Public for the simulator.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SpaceLimits {
+    pub quota_bytes: u64,
+    /// The largest write that a member accepts.
+    pub request_bytes_max: u64,
+    pub small_write_bytes: u64,
+    /// The bytes by which writes in flight may exceed the quota.
+    pub excess_bytes: u64,
+}
+
+/// The bytes of a store, with its leases.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Fill {
+    pub(crate) used_bytes: u64,
+    /// The part of `used_bytes` that no compaction can free.
+    pub(crate) live_bytes: u64,
+}
+
+/// What an early compaction can do for a write that does not fit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Relief {
+    /// No compaction is due yet, but one will follow when history has grown.
+    Later,
+    /// A compaction is due or running.
+    Coming,
+    /// Live data fills the store, the store is far above its quota, or the leader does not compact early.
+    Never,
+}
+
+/// The state of a member's store, as far as writes depend on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Room {
+    pub(crate) limits: SpaceLimits,
+    pub(crate) fill: Fill,
+    pub(crate) relief: Relief,
+    /// A compaction is scheduled that has not yet removed all its rows from the index.
+    pub(crate) is_compacting: bool,
+    /// Small writes have not used up their reserve.
+    pub(crate) has_reserve: bool,
+    /// The NOSPACE alarm is raised.
+    pub(crate) has_alarm: bool,
+}
+
+/// The fate of a write that adds to the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ruling {
+    Admit,
+    Wait,
+    Refuse,
+}
+
+impl SpaceLimits {
+    pub fn new(quota_bytes: u64, request_bytes_max: u64) -> Self {
+        Self {
+            quota_bytes,
+            request_bytes_max,
+            small_write_bytes: SMALL_WRITE_BYTES,
+            excess_bytes: EXCESS_BYTES,
+        }
+    }
+
+    /// Returns the size from which the leader compacts. Below it, no write waits for a compaction.
+    pub(crate) fn compact_bytes(&self) -> u64 {
+        self.share(COMPACT_PERCENT)
+    }
+
+    pub(super) fn large_writes_bytes(&self) -> u64 {
+        self.share(LARGE_WRITES_PERCENT)
+    }
+
+    pub(super) fn reserve_bytes(&self) -> u64 {
+        self.quota_bytes - self.large_writes_bytes()
+    }
+
+    pub(crate) fn is_small(&self, write_bytes: u64) -> bool {
+        write_bytes <= self.small_write_bytes
+    }
+
+    /// Returns whether writes under this quota cannot have produced so many bytes of puts.
+    pub(super) fn is_far_above(&self, put_bytes: u64) -> bool {
+        put_bytes > self.share(FAR_ABOVE_PERCENT).saturating_add(self.excess_bytes)
+    }
+
+    pub(super) fn is_full_of_live_data(&self, fill: Fill) -> bool {
+        fill.live_bytes >= self.share(LIVE_PERCENT_MAX)
+    }
+
+    /// Returns whether the store is nearly full, and has enough history for a compaction.
+    pub(super) fn needs_compaction(&self, fill: Fill) -> bool {
+        let has_history = fill.history_bytes() >= self.share(HISTORY_PERCENT_MIN).max(1);
+        fill.used_bytes >= self.compact_bytes() && has_history
+    }
+
+    /// Returns the bytes that a compaction must free: half of the history.
+    ///
+    /// If the store would need another compaction right afterwards, this one takes the next half too. Each compaction
+    /// waits until the one before it has deleted its rows from the disk, and a stopped cluster should not wait for that.
+    pub(super) fn goal_bytes(&self, fill: Fill) -> u64 {
+        let halved = |fill: Fill| Fill {
+            used_bytes: fill.live_bytes + fill.history_bytes() / 2,
+            live_bytes: fill.live_bytes,
+        };
+        let mut remaining = halved(fill);
+        while self.needs_compaction(remaining) {
+            remaining = halved(remaining);
+        }
+        fill.used_bytes - remaining.used_bytes
+    }
+
+    fn share(&self, percent: u64) -> u64 {
+        let bytes = u128::from(self.quota_bytes) * u128::from(percent) / 100;
+        u64::try_from(bytes).unwrap_or(u64::MAX)
+    }
+}
+
+impl Fill {
+    pub(crate) fn history_bytes(self) -> u64 {
+        self.used_bytes - self.live_bytes
+    }
+}
+
+impl Room {
+    /// Judges a write that may add `write_bytes`, while this member has `flying_bytes` of other large writes in Raft.
+    pub(crate) fn judge(&self, write_bytes: u64, flying_bytes: u64) -> Ruling {
+        let limits = &self.limits;
+        let fits = self.fill.used_bytes + write_bytes <= limits.quota_bytes;
+        let fits_live_data = self.fill.live_bytes + write_bytes <= limits.quota_bytes;
+        // Apply refuses every such write under the alarm, so waiting would only delay the error.
+        if self.has_alarm || !fits_live_data {
+            return if fits { Ruling::Admit } else { Ruling::Refuse };
+        }
+
+        let is_small = limits.is_small(write_bytes);
+        let landed_bytes = self.fill.used_bytes + flying_bytes + write_bytes;
+        let may_go = match self.relief {
+            Relief::Never if !fits && !self.is_compacting => return Ruling::Refuse,
+            Relief::Never => fits,
+            Relief::Coming if is_small => fits || self.has_reserve,
+            Relief::Coming => landed_bytes <= limits.large_writes_bytes(),
+            // No compaction comes before the store has grown, so even a write that is larger than the free space must go.
+            Relief::Later => is_small || flying_bytes == 0 || landed_bytes <= limits.quota_bytes,
+        };
+        if may_go { Ruling::Admit } else { Ruling::Wait }
+    }
+
+    /// Returns whether a small write may have to wait.
+    pub(super) fn holds_small_writes(&self) -> bool {
+        self.judge(self.limits.small_write_bytes, 0) != Ruling::Admit
+    }
+
+    /// Returns whether the largest write would have to wait.
+    pub(super) fn holds_large_writes(&self) -> bool {
+        let is_near =
+            self.fill.used_bytes + self.limits.request_bytes_max > self.limits.large_writes_bytes();
+        self.relief == Relief::Coming && is_near
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MB: u64 = 1_000_000;
+
+    /// A store with a quota of 100 MB.
+    fn room(used_mb: u64, live_mb: u64, relief: Relief) -> Room {
+        Room {
+            limits: SpaceLimits::new(100 * MB, 2 * MB),
+            fill: Fill { used_bytes: used_mb * MB, live_bytes: live_mb * MB },
+            relief,
+            is_compacting: false,
+            has_reserve: true,
+            has_alarm: false,
+        }
+    }
+
+    #[test]
+    fn large_writes_wait_before_small_ones() {
+        let rulings = |room: Room| [4096, 4097].map(|bytes| room.judge(bytes, 0));
+        assert_eq!(rulings(room(94, 1, Relief::Coming)), [Ruling::Admit, Ruling::Admit]);
+        assert_eq!(rulings(room(95, 1, Relief::Coming)), [Ruling::Admit, Ruling::Wait]);
+        assert_eq!(rulings(room(140, 1, Relief::Coming)), [Ruling::Admit, Ruling::Wait]);
+        let spent = Room { has_reserve: false, ..room(100, 1, Relief::Coming) };
+        assert_eq!(rulings(spent), [Ruling::Wait, Ruling::Wait]);
+        assert_eq!(room(92, 1, Relief::Coming).judge(2 * MB, 2 * MB), Ruling::Wait);
+    }
+
+    #[test]
+    fn write_beyond_the_free_space_goes_alone_if_no_compaction_is_due() {
+        assert_eq!(room(89, 10, Relief::Later).judge(20 * MB, 0), Ruling::Admit);
+        assert_eq!(room(89, 10, Relief::Later).judge(20 * MB, 1), Ruling::Wait);
+        assert_eq!(room(89, 84, Relief::Later).judge(20 * MB, 0), Ruling::Refuse);
+    }
+
+    #[test]
+    fn store_without_relief_refuses_at_its_quota() {
+        let full = room(99, 96, Relief::Never);
+        assert_eq!([MB, MB + 1].map(|bytes| full.judge(bytes, 0)), [Ruling::Admit, Ruling::Refuse]);
+        assert_eq!(Room { is_compacting: true, ..full }.judge(2 * MB, 0), Ruling::Wait);
+        let alarmed = Room { has_alarm: true, ..room(100, 1, Relief::Coming) };
+        assert_eq!(alarmed.judge(1, 0), Ruling::Refuse);
+    }
+
+    #[test]
+    fn one_compaction_halves_the_history_until_the_store_has_room() {
+        let goal_bytes = |used_mb, live_mb| {
+            let room = room(used_mb, live_mb, Relief::Coming);
+            room.limits.goal_bytes(room.fill)
+        };
+        assert_eq!(goal_bytes(90, 10), 40 * MB);
+        // 84 + 32, 84 + 16 and 84 + 8 would each be at least 90.
+        assert_eq!(goal_bytes(148, 84), 60 * MB);
+        assert_eq!(goal_bytes(100, 94), 3 * MB);
+    }
+}

@@ -1,0 +1,31 @@
+//! Tells the waiting writes, the metrics and the logs what `--quorate-compact-when-full` has found and done.
+
+use crate::logic::replica::{EarlyCompaction, Replica};
+use crate::member::runtime::handle::Handle;
+
+/// Publishes the room for writes. The owner thread calls this after each turn, before it sends that turn's replies.
+pub(super) fn publish(replica: &mut Replica, handle: &Handle) {
+    let room = replica.room();
+    handle.publish_room(room, replica.live_bytes());
+    let Some(room) = room else { return };
+    let quota_bytes = room.limits.quota_bytes;
+
+    if let Some(EarlyCompaction { revision, fill }) = replica.take_early_compaction() {
+        handle.count_early_compaction();
+        tracing::warn!(
+            revision,
+            live_bytes = fill.live_bytes,
+            history_bytes = fill.history_bytes(),
+            quota_bytes,
+            "compacted the older history, because the store is nearly full; `quorate ctl top` shows who writes"
+        );
+    }
+    if replica.take_far_above_quota() {
+        tracing::warn!(
+            size_bytes = room.fill.used_bytes,
+            quota_bytes,
+            "the store is far above its quota, so this member keeps the history and refuses writes with NOSPACE; correct \
+             --quota-backend-bytes, or run `quorate ctl compaction` if you have lowered the quota on purpose"
+        );
+    }
+}
