@@ -172,9 +172,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     }
     let network = Arc::new(peers.clone());
     let received_states = StateStorage::new(&(Arc::new(BulkFs) as SharedFs), &recovered.data_dir);
-    let space_limits = options::space_limits(config);
-    let member =
-        runtime::start_with(&setup, recovered, options, space_limits, metrics.clone(), network)?;
+    let member = runtime::start_with(&setup, recovered, options, metrics.clone(), network)?;
     let handle = member.handle.clone();
     redirect_clients(config, &handle, &listeners);
     let monitor =

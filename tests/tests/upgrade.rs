@@ -13,6 +13,8 @@
 
 #[path = "upgrade/archive.rs"]
 mod archive;
+#[path = "upgrade/full_store.rs"]
+mod full_store;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

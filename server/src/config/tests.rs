@@ -466,6 +466,18 @@ fn copied_name_does_not_join_by_the_list() {
 }
 
 #[test]
+fn compaction_when_full_disarms_and_shortens_only_the_default_progress_interval() {
+    let settings = |line: &str| {
+        let config = load_with(line, &[("QUORATE_COMPACT_WHEN_FULL", "true")]).unwrap();
+        (config.storage.quota_auto_disarm, config.monitor.watch_progress_interval.as_secs())
+    };
+    assert_eq!(settings(""), (true, 5));
+    assert_eq!(settings("--watch-progress-notify-interval=10m"), (true, 600));
+    assert_eq!(settings("--experimental-watch-progress-notify-interval=1m"), (true, 60));
+    assert_eq!(config("").monitor.watch_progress_interval.as_secs(), 600);
+}
+
+#[test]
 fn file_overrides_only_the_flags_of_etcd() {
     let env = [("ETCD_MAX_WALS", "x"), ("ETCD_NAME", "a"), ("ETCD_CONFIG_FILE", "/nowhere")];
     let config =

@@ -11,7 +11,7 @@ use crate::logic::replica::{
     self, FlushLimits, LeaseConfig, LogLimits, MembershipConfig, SpaceLimits,
 };
 use crate::logic::state_machine::Member;
-use crate::member::runtime::{Options, Setup, Survival};
+use crate::member::runtime::{AllOptions, Options, Setup, Survival};
 use crate::storage::data_dir::MadeWith;
 use crate::storage::fs::SharedFs;
 use crate::storage::index_file::INDEX_FILE_INTERVAL_BYTES;
@@ -96,10 +96,14 @@ pub(crate) fn setup(config: &Config, fs: SharedFs) -> io::Result<Setup> {
     })
 }
 
-pub(super) fn options(config: &Config, setup: &Setup, segment_bytes: u64) -> io::Result<Options> {
+pub(super) fn options(
+    config: &Config,
+    setup: &Setup,
+    segment_bytes: u64,
+) -> io::Result<AllOptions> {
     let election = election_timeout(config);
     let quota_bytes = config.storage.quota_bytes;
-    Ok(Options {
+    let released = Options {
         replica: replica_config(config, setup, segment_bytes)?,
         tick: config.raft.heartbeat,
         first_request_id: first_request_id(setup.member.id, random()?),
@@ -112,11 +116,12 @@ pub(super) fn options(config: &Config, setup: &Setup, segment_bytes: u64) -> io:
         slow_apply: config.monitor.warning_apply,
         lease_ttl_min_s: lease_ttl_min_s(election),
         index_file_interval_bytes: INDEX_FILE_INTERVAL_BYTES,
-    })
+    };
+    Ok(AllOptions { released, space_limits: space_limits(config) })
 }
 
 /// Returns the limits of `--quorate-compact-when-full`, if the member has that setting and a quota.
-pub(super) fn space_limits(config: &Config) -> Option<SpaceLimits> {
+fn space_limits(config: &Config) -> Option<SpaceLimits> {
     let quota_bytes = config.storage.quota_bytes.filter(|_| config.join.compacts_when_full)?;
     Some(SpaceLimits::new(quota_bytes, config.limits.request_bytes_max as u64))
 }

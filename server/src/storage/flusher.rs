@@ -739,6 +739,30 @@ mod tests {
     }
 
     #[test]
+    fn compaction_skips_a_long_hash_while_writes_need_its_space() {
+        for needs_space in [false, true] {
+            let mut member = Member::new();
+            (0..500).for_each(|put| member.put(put));
+            member.flush();
+            // As after a start, the flusher knows no checksums of the stored rows.
+            member.view.hash_flushed(0..=0, &[]);
+            member.view.write().compact(400).unwrap();
+            member.view.set_needs_space(needs_space);
+            for _ in 0..2 {
+                member.flush();
+                member.index_file_bytes();
+            }
+            assert_eq!(
+                member.view.write().compact_step(usize::MAX, member.view.oldest_pin()),
+                Some(400)
+            );
+            let mut read = member.view.hash_kv(400).unwrap();
+            let is_kept = read.step(&member.flusher.store().reader()).unwrap().is_some();
+            assert_eq!(is_kept, !needs_space);
+        }
+    }
+
+    #[test]
     fn new_compactions_do_not_keep_others_waiting() {
         let mut member = Member::new();
         (0..200).for_each(|put| member.put(put % 3));

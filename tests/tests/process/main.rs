@@ -30,6 +30,7 @@ mod etcd_logs;
 mod failover;
 mod frames;
 mod full_disk;
+mod full_store;
 mod gateway;
 mod gzip;
 mod habits;

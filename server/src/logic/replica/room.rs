@@ -55,7 +55,7 @@ pub(crate) struct Fill {
     pub(crate) live_bytes: u64,
 }
 
-/// What an early compaction can do for a write that does not fit.
+/// The prospect of an early compaction, for a write that does not fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Relief {
     /// No compaction is due yet, but one will follow when history has grown.

@@ -95,6 +95,13 @@ pub struct Options {
     pub index_file_interval_bytes: u64,
 }
 
+/// The released [`Options`], and the settings for which that type cannot gain a field.
+pub(crate) struct AllOptions {
+    pub(crate) released: Options,
+    /// Set with `--quorate-compact-when-full`, if the store has a quota.
+    pub(crate) space_limits: Option<SpaceLimits>,
+}
+
 /// A member that runs on its own threads.
 pub struct Running {
     pub handle: Handle,
@@ -326,15 +333,20 @@ pub fn start(
     metrics: Arc<Metrics>,
     peers: Arc<dyn PeerNetwork>,
 ) -> Result<Running, RunError> {
-    start_with(setup, recovered, options, None, metrics, peers)
+    start_with(
+        setup,
+        recovered,
+        AllOptions { released: options, space_limits: None },
+        metrics,
+        peers,
+    )
 }
 
-/// As [`start`], with the limits of `--quorate-compact-when-full`, for which the released [`Options`] have no field.
+/// As [`start`], with all settings.
 pub(crate) fn start_with(
     setup: &Setup,
     recovered: Recovered,
-    options: Options,
-    space_limits: Option<SpaceLimits>,
+    AllOptions { released: options, space_limits }: AllOptions,
     metrics: Arc<Metrics>,
     peers: Arc<dyn PeerNetwork>,
 ) -> Result<Running, RunError> {

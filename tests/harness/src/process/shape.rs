@@ -34,6 +34,15 @@ pub struct Shape {
 impl Shape {
     /// Returns a URL that leads one connection to `target` over such a network. A task of the current runtime forwards it.
     pub async fn lead_to(self, target: SocketAddr) -> anyhow::Result<String> {
+        self.lead(target, 1).await
+    }
+
+    /// As [`Shape::lead_to`], for any number of connections. Each connection has the whole rate.
+    pub async fn lead_all_to(self, target: SocketAddr) -> anyhow::Result<String> {
+        self.lead(target, usize::MAX).await
+    }
+
+    async fn lead(self, target: SocketAddr, connections_max: usize) -> anyhow::Result<String> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}", listener.local_addr()?);
         let forward = async move |from, to| {
@@ -41,9 +50,17 @@ impl Shape {
             link.forward(from, to, || std::future::ready(Ok(()))).await
         };
         tokio::spawn(async move {
-            let (from_client, to_client) = listener.accept().await?.0.into_split();
-            let (from_server, to_server) = TcpStream::connect(target).await?.into_split();
-            tokio::try_join!(forward(from_client, to_server), forward(from_server, to_client))
+            for _ in 0..connections_max {
+                let Ok((client, _)) = listener.accept().await else { return };
+                tokio::spawn(async move {
+                    let (from_client, to_client) = client.into_split();
+                    let (from_server, to_server) = TcpStream::connect(target).await?.into_split();
+                    tokio::try_join!(
+                        forward(from_client, to_server),
+                        forward(from_server, to_client)
+                    )
+                });
+            }
         });
         Ok(url)
     }
