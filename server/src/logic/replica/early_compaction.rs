@@ -287,7 +287,8 @@ impl Replica {
         }
         self.limit_transfers(elapsed_ms, &room);
         self.time_leader(&room);
-        if is_leader && room.relief == Relief::Coming {
+        // While a leader waits for its flusher, only its followers apply entries, so only they may see a full store.
+        if is_leader && (room.relief == Relief::Coming || self.is_apply_paused()) {
             self.repeat_compaction();
         }
     }
