@@ -86,6 +86,8 @@ pub(crate) struct EarlyCompaction {
 pub(super) struct BeforeApply {
     used_bytes: u64,
     is_compaction: bool,
+    /// The command may copy a stored value. Admission cannot see that size, so it takes such a write for a small one.
+    keeps_value: bool,
 }
 
 impl Replica {
@@ -170,6 +172,11 @@ impl Replica {
         self.no_space.early.as_ref().map(|_| BeforeApply {
             used_bytes: self.sizes().in_use_bytes,
             is_compaction: matches!(command, Command::Compact { .. }),
+            keeps_value: match command {
+                Command::Put(put) => put.value.is_none(),
+                Command::Txn(txn) => txn.any_put(&mut |put| put.value.is_none()),
+                _ => false,
+            },
         })
     }
 
@@ -179,7 +186,7 @@ impl Replica {
         let Some(early) = &mut self.no_space.early else { return };
         if before.used_bytes < early.limits.large_writes_bytes() {
             early.reserve_spent_bytes = 0;
-        } else if early.limits.is_small(added_bytes) {
+        } else if before.keeps_value || early.limits.is_small(added_bytes) {
             early.reserve_spent_bytes += added_bytes;
         }
         if before.is_compaction {
