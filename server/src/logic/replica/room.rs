@@ -100,7 +100,8 @@ impl SpaceLimits {
 
     /// Returns the size from which the leader compacts. Below it, no write waits for a compaction.
     pub(crate) fn compact_bytes(&self) -> u64 {
-        self.share(COMPACT_PERCENT)
+        // This rounds as the size below which the leader disarms NOSPACE. A store between the two would stay stopped.
+        self.quota_bytes / 100 * COMPACT_PERCENT
     }
 
     pub(super) fn large_writes_bytes(&self) -> u64 {
@@ -238,6 +239,13 @@ mod tests {
         assert_eq!(Room { is_compacting: true, ..full }.judge(2 * MB, 0), Ruling::Wait);
         let alarmed = Room { has_alarm: true, ..room(100, 1, Relief::Coming) };
         assert_eq!(alarmed.judge(1, 0), Ruling::Refuse);
+    }
+
+    #[test]
+    fn store_too_full_to_disarm_is_compacted() {
+        let quota_bytes = 2 << 30;
+        let fill = Fill { used_bytes: quota_bytes / 100 * 90, live_bytes: 0 };
+        assert!(SpaceLimits::new(quota_bytes, MB).needs_compaction(fill));
     }
 
     #[test]
