@@ -25,7 +25,7 @@
 //! | the reader | is cut off |
 //! |---|---|
 //! | a client | by the limits of a full store in `mvcc/read/pins.rs`, once writes wait |
-//! | a client | at once, if writes through other members take this store far above its quota |
+//! | a client, or a member that receives the state | at once, if writes through other members take this store far above its quota |
 //! | a member that receives the state | after small writes have had no room for [`TRANSFER_DELAY_MS_MAX`] |
 
 use super::Replica;
@@ -39,6 +39,8 @@ const TRANSFER_DELAY_MS_MAX: u64 = 4_000;
 pub(super) struct EarlyCompactor {
     limits: SpaceLimits,
     phase: Phase,
+    /// The member has not yet caught up with a leader, so its store may be the result of another quota.
+    is_starting: bool,
     /// The store has been far above its quota, and has not been below the quota since.
     is_far_above: bool,
     /// The owner thread has yet to report `is_far_above`.
@@ -90,6 +92,13 @@ pub(super) struct BeforeApply {
     keeps_value: bool,
 }
 
+impl EarlyCompactor {
+    /// Returns whether this follower has needed a compaction for the timeout of a request, and its leader has sent none.
+    fn has_given_up(&self, now_tick: u64, request_ticks: u64) -> bool {
+        now_tick - self.awaited_since_tick >= request_ticks
+    }
+}
+
 impl Replica {
     /// Lets this member compact early as a leader, and hold back writes for such compactions. Call this before the first
     /// event.
@@ -97,6 +106,7 @@ impl Replica {
         self.no_space.early = Some(EarlyCompactor {
             limits,
             phase: Phase::Idle,
+            is_starting: true,
             is_far_above: false,
             owes_warning: false,
             reserve_spent_bytes: 0,
@@ -113,23 +123,26 @@ impl Replica {
         let early = self.no_space.early.as_ref()?;
         let limits = early.limits;
         let fill = self.fill();
-        let has_given_up = self.now_tick - early.awaited_since_tick >= self.config.request_ticks;
-        let relief = if early.is_far_above || limits.is_full_of_live_data(fill) {
+        let is_corrupt = self.machine.is_raised(AlarmKind::Corrupt);
+        let relief = if early.is_far_above || is_corrupt || limits.is_full_of_live_data(fill) {
             Relief::Never
         } else if !limits.needs_compaction(fill) {
             Relief::Later
-        } else if has_given_up {
+        } else if early.has_given_up(self.now_tick, self.config.request_ticks) {
             Relief::Never
         } else {
             Relief::Coming
         };
+        let is_compacting = self.view.read().is_compacting_index();
         Some(Room {
             limits,
             fill,
             relief,
-            is_compacting: self.view.read().is_compacting_index(),
+            is_compacting,
+            awaits_transfer: is_compacting && self.view.is_compaction_held_by_transfer(),
             has_reserve: early.reserve_spent_bytes < limits.reserve_bytes(),
             has_alarm: self.machine.is_raised(AlarmKind::NoSpace),
+            is_corrupt,
         })
     }
 
@@ -213,13 +226,16 @@ impl Replica {
             self.flushing.request();
         }
 
-        // Only a leader that has applied the whole log knows the history. Under CORRUPT, apply refuses compactions.
-        let may_compact = is_needed && !self.machine.is_raised(AlarmKind::Corrupt);
-        self.advance_phase(may_compact && self.leading_term().is_some(), room.fill);
+        // Only a leader that has applied the whole log knows the history.
+        self.advance_phase(is_needed && self.leading_term().is_some(), room.fill);
     }
 
     /// Notices a store that is far above its quota, as after a mistyped quota. Its history must survive the mistake.
+    ///
+    /// Such a store has grown under another quota: either this member's own before its start, or that of a leader who sees
+    /// no need to compact. Otherwise a few huge writes have raced for the last free space, and a compaction must follow.
     fn observe_fill(&mut self) {
+        let has_caught_up = self.has_settled_leader() && self.progress.is_idle();
         let Some(early) = &mut self.no_space.early else { return };
         let keys = self.view.read();
         let used_bytes = keys.sizes().in_use_bytes;
@@ -227,6 +243,10 @@ impl Replica {
         let is_far_above = early.limits.is_far_above(used_bytes - keys.tombstone_bytes());
         let is_compacting = keys.is_compacting_index();
         drop(keys);
+        let has_other_quota =
+            early.is_starting || early.has_given_up(self.now_tick, self.config.request_ticks);
+        early.is_starting &= !has_caught_up || is_compacting;
+
         if used_bytes < early.limits.quota_bytes {
             early.is_far_above = false;
         }
@@ -236,10 +256,17 @@ impl Replica {
         if is_compacting {
             // The other members have compacted and take a flood, which would fill this member's disk.
             self.view.expire_clients();
-        } else {
+            self.view.expire_transfers();
+        } else if has_other_quota {
             early.is_far_above = true;
             early.owes_warning = true;
         }
+    }
+
+    /// Returns whether this member knows a leader, and has applied an entry of that leader.
+    fn has_settled_leader(&self) -> bool {
+        let state = self.consensus.soft_state();
+        state.leader_id != 0 && self.progress.applied_term == state.term
     }
 
     /// Searches for the revision of the next compaction, and proposes it.
@@ -322,11 +349,10 @@ impl Replica {
 
     /// Restarts a follower's wait for a compaction, unless its leader is the one that keeps it waiting.
     fn time_leader(&mut self, room: &Room) {
-        let state = self.consensus.soft_state();
-        let has_settled_leader = state.leader_id != 0 && self.progress.applied_term == state.term;
+        let follows = self.has_settled_leader() && !self.consensus.is_leader();
         let Some(early) = &mut self.no_space.early else { return };
         let is_due = early.limits.needs_compaction(room.fill) && !room.is_compacting;
-        if !is_due || !has_settled_leader || state.is_leader || !self.progress.is_idle() {
+        if !is_due || !follows || !self.progress.is_idle() {
             early.awaited_since_tick = self.now_tick;
         }
     }

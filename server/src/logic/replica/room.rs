@@ -25,6 +25,8 @@ const COMPACT_PERCENT: u64 = 90;
 const LARGE_WRITES_PERCENT: u64 = 95;
 /// Less history than this share is not worth a compaction.
 const HISTORY_PERCENT_MIN: u64 = 5;
+/// Below this share of live data, no write is refused unless it is larger than the quota itself.
+const PROMISED_PERCENT: u64 = 85;
 /// From this share of live data on, the quota behaves as without early compaction.
 const LIVE_PERCENT_MAX: u64 = 95;
 /// A store is far above its quota beyond this share and [`EXCESS_BYTES`].
@@ -74,10 +76,14 @@ pub(crate) struct Room {
     pub(crate) relief: Relief,
     /// A compaction is scheduled that has not yet removed all its rows from the index.
     pub(crate) is_compacting: bool,
+    /// A state transfer delays that compaction, for which it has no time limit.
+    pub(crate) awaits_transfer: bool,
     /// Small writes have not used up their reserve.
     pub(crate) has_reserve: bool,
     /// The NOSPACE alarm is raised.
     pub(crate) has_alarm: bool,
+    /// The CORRUPT alarm is raised, under which apply refuses writes and compactions alike.
+    pub(crate) is_corrupt: bool,
 }
 
 /// The fate of a write that adds to the store.
@@ -164,7 +170,14 @@ impl Room {
     pub(crate) fn judge(&self, write_bytes: u64, flying_bytes: u64) -> Ruling {
         let limits = &self.limits;
         let fits = self.fill.used_bytes + write_bytes <= limits.quota_bytes;
-        let fits_live_data = self.fill.live_bytes + write_bytes <= limits.quota_bytes;
+        if self.is_corrupt {
+            // Apply gives the right error.
+            return Ruling::Admit;
+        }
+        // A write that replaces a value adds less to the live data than its size, but only apply knows that.
+        let is_promised = self.fill.live_bytes < limits.share(PROMISED_PERCENT);
+        let beside_bytes = if is_promised { 0 } else { self.fill.live_bytes };
+        let fits_live_data = beside_bytes + write_bytes <= limits.quota_bytes;
         // Apply refuses every such write under the alarm, so waiting would only delay the error.
         if self.has_alarm || !fits_live_data {
             return if fits { Ruling::Admit } else { Ruling::Refuse };
@@ -172,8 +185,9 @@ impl Room {
 
         let is_small = limits.is_small(write_bytes);
         let landed_bytes = self.fill.used_bytes + flying_bytes + write_bytes;
+        let frees_soon = self.is_compacting && !self.awaits_transfer;
         let may_go = match self.relief {
-            Relief::Never if !fits && !self.is_compacting => return Ruling::Refuse,
+            Relief::Never if !fits && !frees_soon => return Ruling::Refuse,
             Relief::Never => fits,
             Relief::Coming if is_small => fits || self.has_reserve,
             Relief::Coming => landed_bytes <= limits.large_writes_bytes(),
@@ -209,6 +223,8 @@ mod tests {
             fill: Fill { used_bytes: used_mb * MB, live_bytes: live_mb * MB },
             relief,
             is_compacting: false,
+            awaits_transfer: false,
+            is_corrupt: false,
             has_reserve: true,
             has_alarm: false,
         }
@@ -229,7 +245,9 @@ mod tests {
     fn write_beyond_the_free_space_goes_alone_if_no_compaction_is_due() {
         assert_eq!(room(89, 10, Relief::Later).judge(20 * MB, 0), Ruling::Admit);
         assert_eq!(room(89, 10, Relief::Later).judge(20 * MB, 1), Ruling::Wait);
-        assert_eq!(room(89, 84, Relief::Later).judge(20 * MB, 0), Ruling::Refuse);
+        assert_eq!(room(89, 84, Relief::Later).judge(20 * MB, 0), Ruling::Admit);
+        assert_eq!(room(89, 85, Relief::Later).judge(20 * MB, 0), Ruling::Refuse);
+        assert_eq!(room(0, 0, Relief::Later).judge(101 * MB, 0), Ruling::Refuse);
     }
 
     #[test]
@@ -237,6 +255,9 @@ mod tests {
         let full = room(99, 96, Relief::Never);
         assert_eq!([MB, MB + 1].map(|bytes| full.judge(bytes, 0)), [Ruling::Admit, Ruling::Refuse]);
         assert_eq!(Room { is_compacting: true, ..full }.judge(2 * MB, 0), Ruling::Wait);
+        let held = Room { is_compacting: true, awaits_transfer: true, ..full };
+        assert_eq!(held.judge(2 * MB, 0), Ruling::Refuse);
+        assert_eq!(Room { is_corrupt: true, ..full }.judge(2 * MB, 0), Ruling::Admit);
         let alarmed = Room { has_alarm: true, ..room(100, 1, Relief::Coming) };
         assert_eq!(alarmed.judge(1, 0), Ruling::Refuse);
     }

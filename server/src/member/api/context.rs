@@ -272,6 +272,7 @@ impl Context {
         let timer = self.shared.timers.of(&command);
         let client = caller.account.client();
         let apply_cost = cost::of_apply(&command, self.handle().view());
+        let kept_bytes = cost::kept_bytes(&command, self.handle().view());
         let counted_bytes = bytes.len().max(PROPOSAL_BYTES_MIN);
         let cost = counted_bytes + apply_cost;
         let is_reserved = command.maintains_cluster();
@@ -288,7 +289,7 @@ impl Context {
                 } else {
                     Lane::for_load(caller.account.proposal_bytes() + apply_cost)
                 };
-                match handle.take_turn(Claim { client, lane, cost }, &bytes).await? {
+                match handle.take_turn(Claim { client, lane, cost, kept_bytes }, &bytes).await? {
                     Ok(admitted) => {
                         let observer = caller.observer.clone();
                         let ended = reservation.map(|kept| keep_reserved(handle.clone(), kept));

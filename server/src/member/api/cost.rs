@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_proto::etcdserverpb::compare::CompareTarget;
 use quorate_proto::etcdserverpb::request_op::Request as Operation;
-use quorate_proto::etcdserverpb::{DeleteRangeRequest, TxnRequest};
+use quorate_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 
 use super::request::Command;
 use crate::logic::mvcc::KeyRange;
@@ -21,6 +21,31 @@ pub(super) fn of_apply(command: &Command, view: &View) -> usize {
         Command::Txn(txn) => of_txn(txn, view),
         _ => 0,
     }
+}
+
+/// Returns the bytes of the stored values that the command writes again, because its puts have `ignore_value`.
+pub(super) fn kept_bytes(command: &Command, view: &View) -> u64 {
+    match command {
+        Command::Put(put) => kept_by_put(put, view),
+        Command::Txn(txn) => kept_by_txn(txn, view),
+        _ => 0,
+    }
+}
+
+fn kept_by_put(put: &PutRequest, view: &View) -> u64 {
+    if put.ignore_value { view.stored_bytes(&put.key) } else { 0 }
+}
+
+fn kept_by_txn(txn: &TxnRequest, view: &View) -> u64 {
+    let [success, failure] = [&txn.success, &txn.failure].map(|branch| {
+        let of_operations = branch.iter().map(|operation| match &operation.request {
+            Some(Operation::RequestPut(put)) => kept_by_put(put, view),
+            Some(Operation::RequestTxn(nested)) => kept_by_txn(nested, view),
+            _ => 0,
+        });
+        of_operations.sum::<u64>()
+    });
+    success.max(failure)
 }
 
 fn of_delete(delete: &DeleteRangeRequest, view: &View) -> usize {

@@ -13,7 +13,9 @@ use quorate_harness::process::links::Shape;
 use quorate_harness::process::{Ports, Server};
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
-use quorate_proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, MemberAddRequest};
+use quorate_proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, MemberAddRequest,
+};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -155,6 +157,17 @@ async fn keep_alive(channel: Channel) -> Outcome {
     }
 }
 
+/// Grants and revokes leases, each of which frees a few bytes. Ends only with a failure.
+async fn revoke_leases(url: &str) -> Outcome {
+    let mut leases = LeaseClient::new(connect(url).await?);
+    let mut interval = tokio::time::interval(PACE);
+    loop {
+        interval.tick().await;
+        let id = leases.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).await?.into_inner().id;
+        leases.lease_revoke(LeaseRevokeRequest { id }).await?;
+    }
+}
+
 /// The connection has more large writes in flight than it may have waiting.
 #[test]
 fn lease_of_the_flooder_lives_through_a_long_wait() -> Outcome {
@@ -186,6 +199,7 @@ fn lease_of_the_flooder_lives_through_a_long_wait() -> Outcome {
             biased;
             failed = keep_alive(channel.clone()) => failed,
             failed = try_join_all((0..40).map(write)) => failed.map(drop),
+            failed = revoke_leases(&it.urls[0]) => failed,
             resumed = outlast => resumed,
         }
     })?;

@@ -153,6 +153,30 @@ fn thousands_of_small_writes_outwait_a_backup() -> Outcome {
     Ok(())
 }
 
+/// Each of these puts has a few bytes, and adds a whole value to the history.
+#[test]
+fn puts_that_keep_a_large_value_wait_like_large_writes() -> Outcome {
+    let server = Server::start(&with_setting())?;
+    let client = Client::open(&server.url())?;
+    rewrite(&client, 1)?;
+    let keep = async |_| {
+        let request = PutRequest { key: "flood".into(), ignore_value: true, ..Default::default() };
+        client.kv().put(request).await
+    };
+    client.runtime.block_on(try_join_all((0..5 * WRITES_PER_QUOTA).map(keep)))?;
+    assert!(server.metric("etcd_mvcc_db_total_size_in_use_in_bytes")? as usize <= QUOTA_BYTES);
+    assert!(!server.log().contains("an alarm was raised"), "{}", server.log());
+    Ok(())
+}
+
+#[test]
+fn value_larger_than_the_free_space_can_be_replaced() -> Outcome {
+    let server = Server::start(&with_setting().with(&["--quota-backend-bytes=8Mi"]))?;
+    let client = Client::open(&server.url())?;
+    // Five keys take 83 % of the quota.
+    (0..15).try_for_each(|write| client.put(&(write % 5).to_string(), vec![0; 1_400_000]).map(drop))
+}
+
 #[test]
 fn mistyped_quota_keeps_the_history() -> Outcome {
     let mut server = Server::start(&quorate().with(&[SETTING]))?;

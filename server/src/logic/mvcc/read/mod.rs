@@ -190,6 +190,10 @@ impl View {
         self.pins.shorten_watchers_delay();
     }
 
+    pub(crate) fn is_compaction_held_by_transfer(&self) -> bool {
+        self.pins.has_transfer_below(self.compact_revision())
+    }
+
     /// Ends the state transfers that delay a compaction.
     pub(crate) fn expire_transfers(&self) {
         self.pins.expire_transfers(self.compact_revision());

@@ -262,6 +262,11 @@ impl Pins {
         self.0.lock().expire(|revision, client, _| client.is_some() && revision < compact_revision);
     }
 
+    pub(super) fn has_transfer_below(&self, revision: i64) -> bool {
+        let registered = self.0.lock();
+        registered.pins.range(..(revision, 0)).any(|((_, id), _)| registered.transfers.contains(id))
+    }
+
     /// Ends the state transfers that keep a compaction at `compact_revision` from its work.
     pub(super) fn expire_transfers(&self, compact_revision: i64) {
         let Registered { pins, transfers, .. } = &mut *self.0.lock();

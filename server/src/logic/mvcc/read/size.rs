@@ -43,6 +43,11 @@ fn field_bytes(row_bytes: usize) -> usize {
 }
 
 impl View {
+    /// Returns the stored bytes of a live key with its value, or 0.
+    pub(crate) fn stored_bytes(&self, key: &[u8]) -> u64 {
+        self.read().index().latest(key).map_or(0, |version| version.stored_bytes.into())
+    }
+
     /// Returns the number of keys that a range has now.
     pub(crate) fn count(&self, keys: &KeyRange) -> u64 {
         self.read().index().count(keys)

@@ -76,6 +76,8 @@ pub(crate) struct Claim {
     pub(crate) lane: Lane,
     /// The bytes of the command, and as many more as the owner could write while it applies the command.
     pub(crate) cost: usize,
+    /// The bytes that the command adds to the store beside its own, by puts with `ignore_value`.
+    pub(crate) kept_bytes: u64,
 }
 
 pub(super) struct Admission {
@@ -151,7 +153,7 @@ impl Admission {
         }
     }
 
-    fn pass_queue(&self, Claim { client, lane, cost }: Claim, bytes: usize) -> Option<Permit> {
+    fn pass_queue(&self, Claim { client, lane, cost, .. }: Claim, bytes: usize) -> Option<Permit> {
         let may_pass = lane == Lane::Light && self.pace.lock().may_pass(client.connection, bytes);
         may_pass.then(|| self.express.try_acquire(cost)).flatten()
     }
@@ -196,7 +198,7 @@ impl Handle {
             Some(turn) => turn,
             None => self.wait_for_turn(semaphore, claim.client, claim.cost).await?,
         };
-        Ok(self.take_space(command).map(|space| Admitted { turn, space }))
+        Ok(self.take_space(command, claim.kept_bytes).map(|space| Admitted { turn, space }))
     }
 
     /// Proposes a client's command in its turn. `ended` gets the outcome if the command has entered the owner's queue, even
@@ -294,7 +296,7 @@ mod tests {
     fn entered(handle: &Handle, connections: &[u64], bytes: usize) -> usize {
         for &connection in connections {
             let client = Client { user: 0, connection };
-            let claim = Claim { client, lane: Lane::for_load(bytes), cost: bytes };
+            let claim = Claim { client, lane: Lane::for_load(bytes), cost: bytes, kept_bytes: 0 };
             let ended = None::<fn(&Proposed)>;
             let command = Bytes::from(vec![0; bytes]);
             let write = async {

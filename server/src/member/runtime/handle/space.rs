@@ -38,7 +38,7 @@ struct State {
     flying_bytes: u64,
     /// The sum of all ticks.
     clock_ms: u64,
-    /// The time for which writes have been waiting without any space being freed.
+    /// The time for which writes have been waiting without a compaction freeing any space.
     stalled_ms: u64,
 }
 
@@ -70,8 +70,13 @@ impl Drop for WaitingWrite<'_> {
 
 impl Drop for Space {
     fn drop(&mut self) {
-        if let Some((shared, bytes)) = self.0.take() {
-            shared.state.lock().flying_bytes -= bytes;
+        let Some((shared, bytes)) = self.0.take() else { return };
+        let mut state = shared.state.lock();
+        state.flying_bytes -= bytes;
+        let has_landed_all = state.flying_bytes == 0;
+        drop(state);
+        if has_landed_all {
+            shared.changed.notify_waiters();
         }
     }
 }
@@ -98,16 +103,18 @@ impl Handle {
     }
 
     /// Takes the space for a command that has its turn. Without the setting, `Handle::prepare` checks the quota instead.
-    pub(super) fn take_space(&self, command: &Bytes) -> Result<Space, Shortage> {
+    pub(super) fn take_space(&self, command: &Bytes, kept_bytes: u64) -> Result<Space, Shortage> {
         let shared = &self.shared.admission.room;
         let Some(compact_bytes) = shared.compact_bytes.get() else { return Ok(Space::default()) };
         // To find out what a command adds costs as much as applying it, and far from the quota that does not matter.
+        // But the window bounds only the bytes of the commands in flight, and not the values that they keep.
         let used_bytes = self.status().sizes.db_size_in_use_bytes.load(Relaxed).unsigned_abs();
         let margin_bytes = 2 * (command.len() + PROPOSAL_BYTES_MAX) as u64;
-        if used_bytes + margin_bytes < *compact_bytes {
+        if kept_bytes == 0 && used_bytes + margin_bytes < *compact_bytes {
             return Ok(Space::default());
         }
-        let Ok(Some(write_bytes)) = quota_cost_bytes(command) else { return Ok(Space::default()) };
+        let Ok(Some(own_bytes)) = quota_cost_bytes(command) else { return Ok(Space::default()) };
+        let write_bytes = own_bytes + kept_bytes;
 
         let mut state = shared.state.lock();
         if state.judge(write_bytes) != Ruling::Admit {
@@ -191,7 +198,8 @@ impl Handle {
         // A growing store helps no waiting write, and thousands of them must not wake for each applied batch.
         let has_freed = room.fill.used_bytes < before.fill.used_bytes;
         let has_other_rule = Room { fill: before.fill, ..room } != before;
-        if has_freed {
+        // The end of a lease frees a few bytes too, which says nothing about the compaction.
+        if room.fill.history_bytes() < before.fill.history_bytes() {
             state.stalled_ms = 0;
         }
         drop(state);
