@@ -205,6 +205,18 @@ impl Compaction {
         Some(revision)
     }
 
+    /// Returns the number of the next deletions whose rows add up to `bytes_max`, but at most `rows_max`.
+    pub(super) fn deletions_within(&self, rows_max: usize, bytes_max: u64) -> usize {
+        let next = self.batches.iter().find(|batch| !batch.rows.is_empty());
+        let mut costs = next.into_iter().flat_map(|batch| batch.rows.values()).take(rows_max);
+        let mut bytes = 0;
+        let last = costs.position(|cost| {
+            bytes += cost;
+            bytes >= bytes_max
+        });
+        last.map_or(rows_max, |last| last + 1)
+    }
+
     /// Appends at most `rows_max` deletions to `keys`, the deletions of the next flush so far. Returns how
     /// many.
     pub(super) fn take_deletions(&mut self, rows_max: usize, keys: &mut Vec<RowKey>) -> usize {

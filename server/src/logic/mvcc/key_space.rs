@@ -365,6 +365,11 @@ impl KeySpace {
         self.window.untaken_bytes()
     }
 
+    /// Returns the limit for the deletions of the next flush, so that they end with the row that reaches `bytes_max`.
+    pub(crate) fn deletions_within(&self, rows_max: usize, bytes_max: u64) -> usize {
+        self.compaction.deletions_within(rows_max, bytes_max)
+    }
+
     /// Takes the contents of the next flush: all rows that no flush has taken, and at most `deletions_max`
     /// deletions.
     pub fn take_unflushed(&mut self, deletions_max: usize) -> Unflushed {

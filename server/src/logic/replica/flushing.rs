@@ -13,6 +13,13 @@ use crate::logic::state_machine::{AlarmKind, FlushBatch, MetaRecords, StateMachi
 /// The most deletions in one batch, which keeps the transaction short.
 const DELETIONS_MAX: usize = 100_000;
 
+/// The state store reads each row that it deletes, and new rows wait meanwhile. A batch that deleted gigabytes would stop
+/// all writes for many seconds. So a batch deletes about so many times the bytes of its new rows, with which a compaction
+/// outruns any flood.
+const DELETED_BYTES_PER_NEW_BYTE: u64 = 4;
+/// A batch may delete so many bytes even without new rows, because each transaction has a fixed cost.
+const DELETED_BYTES_MIN: u64 = 16 << 20;
+
 /// Changed lease records that are flushed at once, which keeps the transaction short.
 const DIRTY_LEASES_MAX: usize = 50_000;
 
@@ -46,6 +53,8 @@ struct UnderWay {
     applied_index: u64,
     revision: i64,
     deletions: Vec<RowKey>,
+    /// The batch has all the deletions that it may have, so more of them may wait.
+    is_full: bool,
 }
 
 impl Flushing {
@@ -95,7 +104,10 @@ impl Flushing {
         view: &View,
     ) -> FlushBatch {
         progress.flush_began();
-        let unflushed = view.take_unflushed(view.bounds().step(DELETIONS_MAX));
+        let bytes_max = DELETED_BYTES_MIN.max(DELETED_BYTES_PER_NEW_BYTE * view.unflushed_bytes());
+        let rows_max = view.bounds().step(DELETIONS_MAX);
+        let deletions_max = view.read().deletions_within(rows_max, bytes_max);
+        let unflushed = view.take_unflushed(deletions_max);
         let keys = view.read();
         let mut tables = machine.take_dirty();
         tables.extend(meta_records(progress, &keys).to_rows());
@@ -103,7 +115,8 @@ impl Flushing {
         let deletions = unflushed.deletions.clone();
         self.is_requested = false;
         self.last_tick = now_tick;
-        self.under_way = Some(UnderWay { applied_index, revision, deletions });
+        let is_full = deletions.len() == deletions_max;
+        self.under_way = Some(UnderWay { applied_index, revision, deletions, is_full });
         FlushBatch {
             generation: self.generation,
             rows: unflushed.rows,
@@ -124,8 +137,7 @@ impl Flushing {
         let Some(batch) = self.under_way.take_if(is_current) else { return false };
         self.flushed_index = applied_index;
         view.flushed(batch.revision, &batch.deletions);
-        // If the batch was full of deletions, more of them wait.
-        self.is_requested |= batch.deletions.len() == view.bounds().step(DELETIONS_MAX);
+        self.is_requested |= batch.is_full;
         true
     }
 }

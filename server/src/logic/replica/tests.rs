@@ -438,3 +438,30 @@ fn too_many_waiting_compactions_are_refused() {
     let is_refused = |reply: &Reply| matches!(reply, Reply::Failed(RequestError::TooManyRequests));
     assert!(replies.iter().all(|(_, reply)| is_refused(reply)), "{:?}", replies[0]);
 }
+
+#[test]
+fn large_rows_are_deleted_in_short_flushes_without_a_pause() {
+    let mut lone = Lone::leading();
+    for id in 1..=50 {
+        lone.run([put_of_a_mib(id)]);
+        lone.sync();
+        let flushed = lone.batches.pop();
+        lone.run(flushed);
+    }
+    lone.run([Event::Propose { id: RequestId(51), command: with_id(internal::compact(51), 51) }]);
+    lone.sync();
+    lone.flush_all();
+    let schedule = lone.batches.pop();
+    lone.run(schedule);
+
+    // Only the first flush with deletions needs a request. The others follow by themselves.
+    lone.replica.flushing.request();
+    lone.run([]);
+    let stored_mib = |lone: &Lone| lone.replica.view.sizes().total_bytes >> 20;
+    let mut sizes_mib = vec![stored_mib(&lone)];
+    while let Some(flushed) = lone.batches.pop() {
+        lone.run([flushed]);
+        sizes_mib.push(stored_mib(&lone));
+    }
+    assert_eq!(sizes_mib, [50, 34, 18, 2, 1]);
+}
