@@ -89,6 +89,11 @@ pub(crate) fn variable(name: &str, value: &str) -> EnvVar {
     EnvVar { name: name.to_owned(), value: Some(literal(value)), value_from: None }
 }
 
+/// Returns whether the user's `podTemplate.env` has this variable.
+pub(crate) fn sets_variable(settings: &PodSettings, name: &str) -> bool {
+    settings.pod_template.env.iter().any(|variable| variable.name == name)
+}
+
 pub(crate) fn security() -> PodSecurityContext {
     PodSecurityContext {
         run_as_non_root: Some(true),

@@ -619,6 +619,9 @@ spec:
                         pattern: ^([0-9]+|([0-9]+([.][0-9]+)?(ms|s|m|h))+)$
                         x-kubernetes-int-or-string: true
                     type: object
+                  compactWhenFull:
+                    description: "Near the quota, compacts history that `autoCompaction` would still keep, so that writes go on. Needs version 0.8 in `image`. Default: true if an operator of 0.8 or later created the cluster without `bootstrap.fromBackup`."
+                    type: boolean
                   electionTimeout:
                     default: 1s
                     description: >-

@@ -112,6 +112,9 @@ pub(crate) const QUOTA_VERSION: &str = "quorate.io/quota-version";
 pub const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
 /// On a PVC: the image tag with which its member last answered.
 pub const TAG_ANNOTATION: &str = "quorate.io/image-tag";
+/// On a PVC: the settings such as `config.compactWhenFull` that its cluster has on, as JSON. A cluster that adopts the PVC
+/// takes them as its defaults.
+pub(crate) const SWITCHES_ANNOTATION: &str = "quorate.io/config-switches";
 /// On a PVC: the lost node that its pod needs, and the time of the loss.
 pub const LOST_NODE_ANNOTATION: &str = "quorate.io/lost-node";
 /// `suspect` if the member has served from an old copy of this volume, and `own-writes` if it has accepted writes there.

@@ -11,11 +11,14 @@ use super::observed::{Id, Ordinal};
 use crate::api::keys::{
     CLIENT_CERT_LABEL, CLIENT_TLS_LABEL, CLUSTER_LABEL, PEER_PORT, PEER_TLS_LABEL,
 };
-use crate::api::v1alpha1::{Archive, ClusterSpec, QuorateCluster};
+use crate::api::v1alpha1::{Archive, ClusterSpec, ConfigSwitches, QuorateCluster};
 use crate::values::hash;
 
 /// Name of the server's container. Service meshes add containers of their own.
 pub(crate) const CONTAINER: &str = "quorate";
+
+/// The server's variable for `config.compactWhenFull`.
+pub(crate) const COMPACT_WHEN_FULL: &str = "QUORATE_COMPACT_WHEN_FULL";
 
 /// The desired state of a cluster, which validation derives from the spec and the annotations.
 #[derive(Clone, Debug)]
@@ -26,6 +29,8 @@ pub(crate) struct Cluster {
     pub(crate) spec: ClusterSpec,
     /// Settings of the server as flags.
     pub(crate) flags: Vec<String>,
+    /// Settings of the server that it gets as variables, because an older release would exit on an unknown flag.
+    pub(crate) switches: ConfigSwitches,
     pub(crate) storage_bytes: u64,
     pub(crate) desired: DesiredMembers,
     /// The UID of the deleted cluster whose PVCs this cluster adopts.

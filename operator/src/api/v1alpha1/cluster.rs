@@ -117,11 +117,15 @@ impl QuorateCluster {
         self.spec.pods.image.clone().or(chosen.unwrap_or_default())
     }
 
+    /// Returns the defaults that the operator chose when the cluster was new.
+    pub(crate) fn recorded_defaults(&self) -> RecordedDefaults {
+        let text = self.annotations().get(DEFAULTS);
+        text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    }
+
     /// Returns the settings of the members, with the defaults that the operator chose when the cluster was new.
     pub(crate) fn pod_settings(&self) -> PodSettings {
-        let chosen =
-            self.annotations().get(DEFAULTS).and_then(|text| serde_json::from_str(text).ok());
-        let Defaults { resources, fixed_user } = chosen.unwrap_or_default();
+        let Defaults { resources, fixed_user } = self.recorded_defaults().pods;
         let mut settings = PodSettings { image: self.image(), ..self.spec.pods.clone() };
         // Kubernetes derives a missing request from its limit, so any setting turns the default off.
         if settings.resources == ResourceRequirements::default() {
@@ -161,21 +165,25 @@ pub enum OnDelete {
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Config {
+pub(crate) struct Config {
     /// Size of the data after which writes are refused. From 1Gi on, `storage.size` should be five times as much.
-    pub quota_bytes: Quantity,
-    pub auto_compaction: AutoCompaction,
+    pub(crate) quota_bytes: Quantity,
+    pub(crate) auto_compaction: AutoCompaction,
+    /// Near the quota, compacts history that `autoCompaction` would still keep, so that writes go on. Needs version 0.8
+    /// in `image`. Default: true if an operator of 0.8 or later created the cluster without `bootstrap.fromBackup`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) compact_when_full: Option<bool>,
     /// Accepted as in etcd, without effect. A lagging member catches up from the leader's WAL, or else gets a state snapshot.
     #[schemars(range(min = 1))]
-    pub snapshot_count: i64,
+    pub(crate) snapshot_count: i64,
     /// Time between the leader's heartbeats.
     #[schemars(regex(pattern = "^([0-9]+(ms|s|m|h))+$"))]
-    pub heartbeat_interval: String,
+    pub(crate) heartbeat_interval: String,
     /// Time without a heartbeat after which members elect a new leader. At least five heartbeat intervals.
     #[schemars(regex(pattern = "^([0-9]+(ms|s|m|h))+$"))]
-    pub election_timeout: String,
+    pub(crate) election_timeout: String,
     /// Lowest severity that members log.
-    pub log_level: LogLevel,
+    pub(crate) log_level: LogLevel,
 }
 
 impl Default for Config {
@@ -183,12 +191,49 @@ impl Default for Config {
         Self {
             quota_bytes: Quantity("2Gi".to_owned()),
             auto_compaction: AutoCompaction::default(),
+            compact_when_full: None,
             snapshot_count: 10_000,
             heartbeat_interval: "100ms".to_owned(),
             election_timeout: "1s".to_owned(),
             log_level: LogLevel::Info,
         }
     }
+}
+
+/// The values of the `config` fields whose default depends on how and when the cluster was created.
+///
+/// The CRD has no default for such a field, because that would reach existing clusters. Instead the operator records
+/// this struct for each new cluster, in the annotation [`DEFAULTS`]. A record of an earlier release lacks the later
+/// fields, so `false` must always mean that members behave as they did before the field existed.
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct ConfigSwitches {
+    pub(crate) compact_when_full: bool,
+}
+
+impl Config {
+    /// Returns the value of each switch: that of the spec, or else the recorded default.
+    pub(crate) fn switches(&self, defaults: ConfigSwitches) -> ConfigSwitches {
+        ConfigSwitches {
+            compact_when_full: self.compact_when_full.unwrap_or(defaults.compact_when_full),
+        }
+    }
+
+    /// Returns this configuration without the switches that only repeat their recorded default.
+    pub(crate) fn without(&self, defaults: ConfigSwitches) -> Self {
+        let compact_when_full =
+            self.compact_when_full.filter(|is_on| *is_on != defaults.compact_when_full);
+        Self { compact_when_full, ..self.clone() }
+    }
+}
+
+/// The whole value of the annotation [`DEFAULTS`]. An operator of 0.7 or earlier reads only `pods`, and keeps the text.
+#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+pub(crate) struct RecordedDefaults {
+    #[serde(flatten)]
+    pub(crate) pods: Defaults,
+    #[serde(default)]
+    pub(crate) config: ConfigSwitches,
 }
 
 /// History that the cluster keeps.

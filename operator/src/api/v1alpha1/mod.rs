@@ -14,6 +14,7 @@
 //!   Add a field instead.
 //! - The hash of `PodSettings` and `Config` decides whether members restart, and other hashes decide whether a Job
 //!   runs again. So a new field must not be serialized while it is unset.
+//! - A field of `Config` that is on by default only for new clusters also goes into `ConfigSwitches`.
 
 mod backup;
 mod bootstrap;

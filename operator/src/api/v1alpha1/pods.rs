@@ -44,7 +44,7 @@ pub struct Image {
     pub pull_secrets: Vec<LocalObjectReference>,
 }
 
-/// The value of the annotation [`DEFAULTS`](crate::api::keys::DEFAULTS).
+/// The settings of pods in the annotation [`DEFAULTS`](crate::api::keys::DEFAULTS).
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Defaults {

@@ -16,9 +16,9 @@ use super::slow_disks::SlowDisks;
 use crate::api::keys::{
     ADOPTED_FROM, CLUSTER_UID_LABEL, FORMER_CLUSTER, LEFT_SERVICE_ANNOTATION, LOST_NODE_ANNOTATION,
     MEMBER_ANNOTATION, NAMESPACE_ANNOTATION, REPLACE_MEMBER, ROLLED_BACK_ANNOTATION, SERVING_LABEL,
-    TAG_ANNOTATION,
+    SWITCHES_ANNOTATION, TAG_ANNOTATION,
 };
-use crate::api::v1alpha1::{OnDelete, TlsMode};
+use crate::api::v1alpha1::{ConfigSwitches, OnDelete, TlsMode};
 use crate::cluster::children::{Children, LostNode, ordinal_of, requested_bytes};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::tls::{certificate, network_policy};
@@ -263,6 +263,10 @@ fn annotations(
         annotations.push((TAG_ANNOTATION, pod.tag.clone()));
         let namespace = observed.copied_from.as_ref().unwrap_or(&cluster.namespace);
         annotations.push((NAMESPACE_ANNOTATION, Some(namespace.clone())));
+        let switches =
+            Some(cluster.switches).filter(|switches| *switches != ConfigSwitches::default());
+        annotations
+            .push((SWITCHES_ANNOTATION, switches.map(|switches| json!(switches).to_string())));
         let ports = children.ports(ordinal).labels();
         annotations.extend(ports.map(|(key, value)| (key, value.map(str::to_owned))));
     }

@@ -2,7 +2,8 @@
 //!
 //! The operator stores the choices as annotations of the cluster, because `helm upgrade` refuses to change spec fields
 //! that another manager has written. The StatefulSet has a copy, because `kubectl replace` drops annotations, and so
-//! does creating the cluster again.
+//! does creating the cluster again. One patch records all choices before any other object exists, so a crash of the
+//! operator cannot leave a cluster with only some of them.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -14,12 +15,15 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt as _};
 use serde_json::json;
 
-use crate::api::keys::{CLUSTER_DOMAIN, COPY, DEFAULTS, IMAGE, RESTART};
-use crate::api::v1alpha1::{Defaults, Image, QuorateCluster};
+use crate::api::keys::{CLUSTER_DOMAIN, COPY, DEFAULTS, IMAGE, RESTART, SWITCHES_ANNOTATION};
+use crate::api::v1alpha1::{
+    ClusterSpec, ConfigSwitches, Defaults, Image, QuorateCluster, RecordedDefaults,
+};
 use crate::cluster::children::Children;
-use crate::cluster::desired::CONTAINER;
+use crate::cluster::desired::{COMPACT_WHEN_FULL, CONTAINER};
 use crate::cluster::secure::names::subject_name;
 use crate::context::{Context, MANAGER};
+use crate::pods::sets_variable;
 
 const REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "128Mi")];
 
@@ -41,19 +45,7 @@ pub(crate) async fn keep(
 ) -> kube::Result<QuorateCluster> {
     let (name, namespace) = (object.name_any(), object.namespace().unwrap_or_default());
     let params = PatchParams { field_manager: Some(MANAGER.to_owned()), ..PatchParams::default() };
-    let may_return = children.orphaned_set.is_none()
-        && children.awaits_adoption(&object.uid().unwrap_or_default());
-    let mut missing = if object.annotations().contains_key(IMAGE) || may_return {
-        last_restart(children.set.as_ref())
-    } else {
-        let earlier = children.set.as_ref().or(children.orphaned_set.as_ref()).and_then(earlier);
-        earlier.unwrap_or_else(|| {
-            let mut chosen = new(&context.member_image, has_fixed_user);
-            chosen.extend(OWN_DOMAIN.clone().map(|domain| (CLUSTER_DOMAIN.to_owned(), domain)));
-            chosen
-        })
-    };
-    missing.retain(|key, _| !object.annotations().contains_key(key));
+    let missing = missing_records(&object, children, &context.member_image, has_fixed_user);
     if !missing.is_empty() {
         let metadata = json!({"uid": object.uid(), "resourceVersion": object.resource_version(), "annotations": missing});
         let api: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
@@ -75,12 +67,49 @@ pub(crate) async fn keep(
     Ok(object)
 }
 
+/// Returns the annotations that the cluster lacks. `image` is the operator's own.
+fn missing_records(
+    object: &QuorateCluster,
+    children: &Children,
+    image: &Image,
+    has_fixed_user: bool,
+) -> Annotations {
+    let may_return = children.orphaned_set.is_none()
+        && children.awaits_adoption(&object.uid().unwrap_or_default());
+    let mut missing = if object.annotations().contains_key(IMAGE) || may_return {
+        last_restart(children.set.as_ref())
+    } else {
+        let set = children.set.as_ref().or(children.orphaned_set.as_ref());
+        set.and_then(|set| earlier(set, &object.spec)).unwrap_or_else(|| {
+            let mut chosen = new(image, has_fixed_user, choose_switches(object, children));
+            chosen.extend(OWN_DOMAIN.clone().map(|domain| (CLUSTER_DOMAIN.to_owned(), domain)));
+            chosen
+        })
+    };
+    missing.retain(|key, _| !object.annotations().contains_key(key));
+    missing
+}
+
+/// Chooses the defaults of the switches for a cluster that has neither a record nor a StatefulSet.
+///
+/// Such a cluster is not always new: it may have adopted PVCs, whose members must go on as they were. The data of
+/// `fromBackup` has a past too, and its owner may keep history on purpose. `fromNewest` counts as new, because the same
+/// manifest creates the first cluster and its successors, which must all behave alike.
+fn choose_switches(object: &QuorateCluster, children: &Children) -> ConfigSwitches {
+    if children.claims.is_empty() {
+        return ConfigSwitches { compact_when_full: object.spec.bootstrap.from_backup.is_none() };
+    }
+    let mut noted =
+        children.claims.iter().filter_map(|claim| claim.annotations().get(SWITCHES_ANNOTATION));
+    noted.find_map(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+}
+
 /// Returns the restart request with which the pods were created.
 ///
 /// The request is part of the template's hash. Flux removes the annotation again, and without this record the removal
 /// would restart the members a second time.
 fn last_restart(set: Option<&StatefulSet>) -> Annotations {
-    let mut copy = set.and_then(earlier).unwrap_or_default();
+    let mut copy = set.and_then(copied).unwrap_or_default();
     copy.retain(|key, _| key == RESTART);
     copy
 }
@@ -112,31 +141,53 @@ fn shaping(mut annotations: Annotations) -> Annotations {
     annotations
 }
 
-fn new(image: &Image, has_fixed_user: bool) -> Annotations {
+fn new(image: &Image, has_fixed_user: bool, config: ConfigSwitches) -> Annotations {
     let requests = REQUESTS.map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned())));
     let resources = ResourceRequirements { requests: Some(requests.into()), ..Default::default() };
-    let defaults = Defaults { resources, fixed_user: (!has_fixed_user).then_some(false) };
+    let pods = Defaults { resources, fixed_user: (!has_fixed_user).then_some(false) };
+    let defaults = RecordedDefaults { pods, config };
     [(IMAGE, json!(image)), (DEFAULTS, json!(defaults))]
         .map(|(key, value)| (key.to_owned(), value.to_string()))
         .into()
 }
 
-/// Returns the annotations with which a StatefulSet was built. A StatefulSet of version 0.1 reveals only its image.
-fn earlier(set: &StatefulSet) -> Option<Annotations> {
-    if let Some(copy) = set.annotations().get(COPY).and_then(|copy| serde_json::from_str(copy).ok())
-    {
-        return Some(shaping(copy));
+/// Returns the StatefulSet's copy of the cluster's annotations.
+fn copied(set: &StatefulSet) -> Option<Annotations> {
+    serde_json::from_str(set.annotations().get(COPY)?).ok().map(shaping)
+}
+
+/// Returns the annotations with which a StatefulSet was built.
+///
+/// A StatefulSet has no copy of them in version 0.1, and between its creation and the next reconcile. Its pod template
+/// then reveals the image, and a switch that is on although the spec does not ask for that.
+fn earlier(set: &StatefulSet, spec: &ClusterSpec) -> Option<Annotations> {
+    if let Some(copy) = copied(set) {
+        return Some(copy);
     }
     let container =
         set.spec.template.spec.as_ref()?.containers.iter().find(|it| it.name == CONTAINER)?;
     let pull_policy = serde_json::from_value(json!(container.image_pull_policy)).ok()?;
     let image = Image { pull_policy, ..Image::parse(container.image.as_ref()?)? };
-    Some([(IMAGE.to_owned(), json!(image).to_string())].into())
+    let mut annotations = Annotations::from([(IMAGE.to_owned(), json!(image).to_string())]);
+
+    let has_variable =
+        container.env.iter().flatten().any(|variable| variable.name == COMPACT_WHEN_FULL);
+    let is_from_spec =
+        spec.config.compact_when_full.is_some() || sets_variable(&spec.pods, COMPACT_WHEN_FULL);
+    if has_variable && !is_from_spec {
+        let config = ConfigSwitches { compact_when_full: true };
+        let defaults = RecordedDefaults { pods: Defaults::default(), config };
+        annotations.insert(DEFAULTS.to_owned(), json!(defaults).to_string());
+    }
+    Some(annotations)
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
+    use crate::api::keys::CLUSTER_UID_LABEL;
     use crate::cluster::manifests;
     use crate::cluster::manifests::tests::object;
     use crate::cluster::prepare::validate::{Limits, validate};
@@ -149,7 +200,7 @@ mod tests {
     #[test]
     fn spec_overrides_the_chosen_defaults() {
         let mut object = object();
-        object.metadata.annotations = Some(new(&own_image(), false));
+        object.metadata.annotations = Some(new(&own_image(), false, ConfigSwitches::default()));
         object.spec.pods.image.tag = Some("2".to_owned());
         let chosen = json!(object.pod_settings());
         assert_eq!(chosen["image"]["pullSecrets"], json!([{"name": "pull"}]));
@@ -210,7 +261,134 @@ mod tests {
         let (mut before, mut replaced) = (object(), object());
         before.spec.pods.image = Image { pull_secrets: Vec::new(), ..own_image() };
         let set = manifests::stateful_set(&validate(&before, Limits::default()), 3, 0);
-        replaced.metadata.annotations = earlier(&serde_json::from_value(set).unwrap());
+        replaced.metadata.annotations =
+            earlier(&serde_json::from_value(set).unwrap(), &replaced.spec);
         assert_eq!(replaced.pod_settings(), before.spec.pods);
+    }
+
+    /// Returns a cluster with these further fields in its spec, and without annotations.
+    fn with_spec(mut spec: Value) -> QuorateCluster {
+        spec["storage"] = json!({"size": "1Gi"});
+        let mut object = QuorateCluster::new("demo", serde_json::from_value(spec).unwrap());
+        object.metadata.uid = Some("own".to_owned());
+        object
+    }
+
+    /// Returns the cluster as [`keep`] does.
+    fn kept(mut object: QuorateCluster, children: &Children) -> QuorateCluster {
+        let missing = missing_records(&object, children, &own_image(), true);
+        object.annotations_mut().extend(missing);
+        object.spec.pods = object.pod_settings();
+        object
+    }
+
+    fn created(spec: Value) -> QuorateCluster {
+        kept(with_spec(spec), &Children::default())
+    }
+
+    fn set_of(object: &QuorateCluster) -> StatefulSet {
+        let cluster = validate(object, Limits::default());
+        serde_json::from_value(manifests::stateful_set(&cluster, 3, 0)).unwrap()
+    }
+
+    /// Returns each value that the members get for the variable of `compactWhenFull`.
+    fn variable(object: &QuorateCluster) -> Vec<String> {
+        let container = set_of(object).spec.template.spec.unwrap().containers.remove(0);
+        let env = container.env.unwrap().into_iter();
+        env.filter(|variable| variable.name == "QUORATE_COMPACT_WHEN_FULL")
+            .filter_map(|variable| variable.value)
+            .collect()
+    }
+
+    fn template_hash(object: &QuorateCluster) -> String {
+        validate(object, Limits::default()).desired.template
+    }
+
+    /// Returns the cluster as release 0.7 has created it, which is also all that this release reads of a later record.
+    fn of_release_0_7(spec: Value) -> QuorateCluster {
+        let mut object = with_spec(spec);
+        let defaults = r#"{"resources":{"requests":{"cpu":"100m","memory":"128Mi"}}}"#;
+        object.annotations_mut().insert(IMAGE.to_owned(), json!(own_image()).to_string());
+        object.annotations_mut().insert(DEFAULTS.to_owned(), defaults.to_owned());
+        kept(object, &Children::default())
+    }
+
+    #[test]
+    fn new_cluster_compacts_when_full_unless_it_restores_a_backup() {
+        let backup = json!({"fromBackup": {"backupRef": {"name": "saved"}}});
+        let newest = json!({"fromNewest": {"target": {"volumeClaim": {"name": "backups"}}}});
+        for (spec, expected) in [
+            (json!({}), &["true"][..]),
+            (json!({"bootstrap": newest}), &["true"]),
+            (json!({"bootstrap": backup}), &[]),
+            (json!({"bootstrap": backup, "config": {"compactWhenFull": true}}), &["true"]),
+            (json!({"config": {"compactWhenFull": false}}), &[]),
+        ] {
+            assert_eq!(variable(&created(spec.clone())), expected, "{spec}");
+        }
+
+        // Users remove `fromBackup` once the cluster runs, and so does `kubectl quorate restore`.
+        let mut restored = created(json!({"bootstrap": backup}));
+        restored.spec.bootstrap.from_backup = None;
+        assert!(variable(&kept(restored, &Children::default())).is_empty());
+    }
+
+    #[test]
+    fn only_a_changed_switch_restarts_members() {
+        let set_to = |is_on: bool| json!({"config": {"compactWhenFull": is_on}});
+        let (old, new) = (of_release_0_7(json!({})), created(json!({})));
+        assert!(variable(&old).is_empty());
+        assert_eq!(template_hash(&new), template_hash(&old), "a rollback would restart members");
+
+        assert_eq!(template_hash(&of_release_0_7(set_to(false))), template_hash(&old));
+        assert_ne!(template_hash(&of_release_0_7(set_to(true))), template_hash(&old));
+        assert_eq!(variable(&of_release_0_7(set_to(true))), ["true"]);
+        assert_eq!(template_hash(&created(set_to(true))), template_hash(&new));
+        assert_ne!(template_hash(&created(set_to(false))), template_hash(&new));
+    }
+
+    #[test]
+    fn replaced_cluster_keeps_its_switches() {
+        for before in [created(json!({})), of_release_0_7(json!({}))] {
+            let bare = set_of(&before);
+            let mut annotated = bare.clone();
+            annotated
+                .annotations_mut()
+                .insert(COPY.to_owned(), json!(before.annotations()).to_string());
+            for children in [
+                Children { set: Some(annotated.clone()), ..Children::default() },
+                Children { orphaned_set: Some(annotated.clone()), ..Children::default() },
+                Children { set: Some(bare.clone()), ..Children::default() },
+            ] {
+                assert_eq!(variable(&kept(with_spec(json!({})), &children)), variable(&before));
+            }
+        }
+    }
+
+    #[test]
+    fn adopted_cluster_has_the_switches_of_its_claims() {
+        let children = |made_by: &str, annotations: &Value| {
+            let labels = json!({CLUSTER_UID_LABEL: made_by});
+            let metadata = json!({"name": "data-demo-0", "uid": "claim", "labels": labels, "annotations": annotations});
+            let claim = serde_json::from_value(json!({"metadata": metadata})).unwrap();
+            Children { claims: vec![claim], ..Children::default() }
+        };
+        let switched_on = json!({SWITCHES_ANNOTATION: r#"{"compactWhenFull":true}"#});
+        for (annotations, expected) in [(json!({}), &[][..]), (switched_on, &["true"])] {
+            let waiting = kept(with_spec(json!({})), &children("deleted", &annotations));
+            assert!(!waiting.annotations().contains_key(DEFAULTS));
+            assert_eq!(variable(&kept(waiting, &children("own", &annotations))), expected);
+        }
+    }
+
+    #[test]
+    fn own_variable_overrides_the_default_but_not_the_field() {
+        let own = json!({"env": [{"name": COMPACT_WHEN_FULL, "value": "false"}]});
+        let errors = |object| validate(object, Limits::default()).validation_errors;
+        let overridden = created(json!({"podTemplate": own}));
+        assert_eq!(variable(&overridden), ["false"]);
+        assert!(errors(&overridden).is_empty());
+        let both = created(json!({"podTemplate": own, "config": {"compactWhenFull": true}}));
+        assert!(errors(&both)[0].starts_with("config.compactWhenFull is set"));
     }
 }

@@ -10,12 +10,12 @@ use serde_json::{Value, json};
 
 use crate::api::keys::{ADOPT_CLAIMS, RECOVER_QUORUM, REPLACE_MEMBER, RESTART, ROTATE_CA};
 use crate::api::v1alpha1::{
-    ClientService, ClusterSpec, CompactionMode, Config, PodSettings, QuorateCluster,
+    ClientService, ClusterSpec, CompactionMode, Config, ConfigSwitches, PodSettings, QuorateCluster,
 };
-use crate::cluster::desired::{Cluster, DesiredMembers, Ports};
+use crate::cluster::desired::{COMPACT_WHEN_FULL, Cluster, DesiredMembers, Ports};
 use crate::cluster::observed::Id;
 use crate::cluster::secure::settings;
-use crate::pods::pod_error;
+use crate::pods::{pod_error, sets_variable};
 use crate::values::{Version, bytes, duration, hash, quantity, refuse_version};
 
 /// The server refuses shorter election timeouts.
@@ -54,6 +54,8 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         object.annotations().get(ROTATE_CA),
     ));
     validation_errors.extend(pod_error("", &spec.pods));
+    validation_errors.extend(variable_error(spec));
+    let defaults = object.recorded_defaults().config;
     let flags = flags(&spec.config).unwrap_or_else(|error| {
         validation_errors.push(error);
         Vec::new()
@@ -64,21 +66,12 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         Duration::MAX
     });
     let annotation = |key: &str| object.annotations().get(key).cloned();
-    let id = |key: &str, validation_errors: &mut Vec<String>| {
-        let text = annotation(key)?;
-        let parsed = text.parse::<Id>();
-        if parsed.is_err() {
-            validation_errors
-                .push(format!("annotation {key}: {text:?} is not an ID as etcdctl prints it"));
-        }
-        parsed.ok()
-    };
-    let replace_member = id(REPLACE_MEMBER, &mut validation_errors);
-    let recover = id(RECOVER_QUORUM, &mut validation_errors);
+    let replace_member = annotated_id(object, REPLACE_MEMBER, &mut validation_errors);
+    let recover = annotated_id(object, RECOVER_QUORUM, &mut validation_errors);
     let desired = DesiredMembers {
         replicas: spec.replicas.unsigned_abs(),
         hibernated: spec.hibernated,
-        template: template_hash(spec, annotation(RESTART).as_deref()),
+        template: template_hash(spec, defaults, annotation(RESTART).as_deref()),
         is_refused: !validation_errors.is_empty(),
         repairs: spec.repair.enabled,
         repair_after,
@@ -91,6 +84,7 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         uid: object.uid().unwrap_or_default(),
         spec: spec.clone(),
         flags,
+        switches: spec.config.switches(defaults),
         storage_bytes,
         desired,
         adopts: annotation(ADOPT_CLAIMS),
@@ -98,6 +92,30 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         ports: Ports::default(),
         has_https_peers: false,
     }
+}
+
+/// Reads the ID in an annotation. Any other text there adds a validation error.
+fn annotated_id(
+    object: &QuorateCluster,
+    key: &str,
+    validation_errors: &mut Vec<String>,
+) -> Option<Id> {
+    let text = object.annotations().get(key)?;
+    let parsed = text.parse::<Id>();
+    if parsed.is_err() {
+        validation_errors
+            .push(format!("annotation {key}: {text:?} is not an ID as etcdctl prints it"));
+    }
+    parsed.ok()
+}
+
+/// A user's own variable overrides the recorded default. Beside the field, it would make that field do nothing.
+fn variable_error(spec: &ClusterSpec) -> Option<String> {
+    let has_both =
+        spec.config.compact_when_full.is_some() && sets_variable(&spec.pods, COMPACT_WHEN_FULL);
+    has_both.then(|| {
+        format!("config.compactWhenFull is set, so remove {COMPACT_WHEN_FULL} from podTemplate.env")
+    })
 }
 
 fn flags(config: &Config) -> Result<Vec<String>, String> {
@@ -149,10 +167,14 @@ fn flags(config: &Config) -> Result<Vec<String>, String> {
 /// Hashes all pod settings that a user can change.
 ///
 /// The hash ignores default values. So upgrading the operator restarts no pod, although the new version knows more
-/// settings and may build other templates.
-fn template_hash(spec: &ClusterSpec, restart: Option<&str>) -> String {
+/// settings and may build other templates. That includes the recorded `defaults` of the switches, which an older
+/// operator does not read. It computes the same hash, so a rollback of the operator restarts no pod either.
+fn template_hash(spec: &ClusterSpec, defaults: ConfigSwitches, restart: Option<&str>) -> String {
     let set = |pods: &PodSettings, config: &Config, restart| json!([pods, config, restart]);
-    let config = Config { snapshot_count: Config::default().snapshot_count, ..spec.config.clone() };
+    let config = Config {
+        snapshot_count: Config::default().snapshot_count,
+        ..spec.config.without(defaults)
+    };
     let mut value = set(&spec.pods, &config, restart);
     remove_defaults(&mut value, &set(&PodSettings::default(), &Config::default(), None));
     let drain_s = spec.service.drain_s();

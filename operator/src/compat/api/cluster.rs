@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::LocalObjectReference;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
@@ -13,9 +14,9 @@ pub use super::security::{Auth, ClientAuth, Tls, TlsMode};
 use crate::api::v1alpha1::Target;
 use crate::api::v1alpha1::{self as complete, three};
 pub use crate::api::v1alpha1::{
-    AutoCompaction, CompactionMode, Config, Image, IpFamilyPolicy, LastBackup, LogLevel,
-    MemberStatus, OnDelete, Operation, PodAdditions, PodSettings, PullPolicy, Repair, Scheduling,
-    ServiceType, Snapshot, Storage,
+    AutoCompaction, CompactionMode, Image, IpFamilyPolicy, LastBackup, LogLevel, MemberStatus,
+    OnDelete, Operation, PodAdditions, PodSettings, PullPolicy, Repair, Scheduling, ServiceType,
+    Snapshot, Storage,
 };
 use crate::api::v1alpha1::{NetworkPolicy, SecurityStatus};
 use crate::compat::convert::convert;
@@ -97,6 +98,47 @@ pub struct ClusterSpec {
     /// Stops all members and keeps their PVCs.
     #[serde(default)]
     pub hibernated: bool,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Config {
+    /// Size of the data after which writes are refused. From 1Gi on, `storage.size` should be five times as much.
+    pub quota_bytes: Quantity,
+    pub auto_compaction: AutoCompaction,
+    /// Accepted as in etcd, without effect. A lagging member catches up from the leader's WAL, or else gets a state snapshot.
+    #[schemars(range(min = 1))]
+    pub snapshot_count: i64,
+    /// Time between the leader's heartbeats.
+    #[schemars(regex(pattern = "^([0-9]+(ms|s|m|h))+$"))]
+    pub heartbeat_interval: String,
+    /// Time without a heartbeat after which members elect a new leader. At least five heartbeat intervals.
+    #[schemars(regex(pattern = "^([0-9]+(ms|s|m|h))+$"))]
+    pub election_timeout: String,
+    /// Lowest severity that members log.
+    pub log_level: LogLevel,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        let complete::Config {
+            quota_bytes,
+            auto_compaction,
+            snapshot_count,
+            heartbeat_interval,
+            election_timeout,
+            log_level,
+            ..
+        } = complete::Config::default();
+        Self {
+            quota_bytes,
+            auto_compaction,
+            snapshot_count,
+            heartbeat_interval,
+            election_timeout,
+            log_level,
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]

@@ -4,6 +4,7 @@
 
 use serde_json::Value;
 
+use crate::api::v1alpha1::ConfigSwitches;
 use crate::cluster::desired::{self, DesiredMembers as Wanted, Ports};
 use crate::cluster::observed::Ordinal;
 use crate::cluster::prepare::validate as complete;
@@ -47,7 +48,8 @@ macro_rules! conversions {
 
         pub(in crate::compat) fn complete(&self) -> desired::Cluster {
             let Self { spec, $($field,)* $($released: $complete,)* } = self.clone();
-            desired::Cluster { spec: convert(&spec), $($field,)* $($complete,)* }
+            let switches = ConfigSwitches::default();
+            desired::Cluster { spec: convert(&spec), switches, $($field,)* $($complete,)* }
         }
     };
 }
