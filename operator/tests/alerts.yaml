@@ -57,6 +57,82 @@ tests:
               action: Delete keys, compact the history, or raise `config.quotaBytes`. The cluster refuses writes at 100 %.
               runbook: docs/monitoring.md#quoratequotaalmostused
 
+  - name: early compactions fire until their flood ends, and do not reset the alert on the quota
+    interval: 1m
+    input_series:
+      # A flood lasts until minute 30. It has little live data.
+      - {series: 'quorate_ready{namespace="shop",cluster="flooded",pod="a"}', values: 1x60}
+      - {series: 'etcd_server_quota_backend_bytes{namespace="shop",cluster="flooded",pod="a"}', values: 100x60}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{namespace="shop",cluster="flooded",pod="a"}', values: 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 85x30}
+      - {series: 'quorate_live_bytes{namespace="shop",cluster="flooded",pod="a"}', values: 5x60}
+      - {series: 'quorate_compact_when_full{namespace="shop",cluster="flooded",pod="a"}', values: 1x60}
+      - {series: 'quorate_early_compactions_total{namespace="shop",cluster="flooded",pod="a"}', values: 0+1x30 30x29}
+      # The same flood, with live data that needs attention.
+      - {series: 'quorate_ready{namespace="shop",cluster="crowded",pod="b"}', values: 1x60}
+      - {series: 'etcd_server_quota_backend_bytes{namespace="shop",cluster="crowded",pod="b"}', values: 100x60}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{namespace="shop",cluster="crowded",pod="b"}', values: 86 88 90 86 88 90 86 88 90 86 88 90 86 88 90 86 88 90 86 88 90 86 88 90 86 88 90 86 88 90 85x30}
+      - {series: 'quorate_live_bytes{namespace="shop",cluster="crowded",pod="b"}', values: 82x29 10x30}
+      - {series: 'quorate_compact_when_full{namespace="shop",cluster="crowded",pod="b"}', values: 1x60}
+      - {series: 'quorate_early_compactions_total{namespace="shop",cluster="crowded",pod="b"}', values: 0+1x30 30x29}
+      # The same flood, with a member of release 0.7.
+      - {series: 'quorate_ready{namespace="shop",cluster="mixed",pod="c"}', values: 1x60}
+      - {series: 'etcd_server_quota_backend_bytes{namespace="shop",cluster="mixed",pod="c"}', values: 100x60}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{namespace="shop",cluster="mixed",pod="c"}', values: 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50x30}
+      - {series: 'quorate_live_bytes{namespace="shop",cluster="mixed",pod="c"}', values: 5x60}
+      - {series: 'quorate_compact_when_full{namespace="shop",cluster="mixed",pod="c"}', values: 1x60}
+      - {series: 'quorate_early_compactions_total{namespace="shop",cluster="mixed",pod="c"}', values: 0+1x30 30x29}
+      - {series: 'quorate_ready{namespace="shop",cluster="mixed",pod="d"}', values: 1x60}
+      - {series: 'etcd_server_quota_backend_bytes{namespace="shop",cluster="mixed",pod="d"}', values: 100x60}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{namespace="shop",cluster="mixed",pod="d"}', values: 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50x30}
+      # History fills a store without the setting.
+      - {series: 'quorate_ready{namespace="shop",cluster="off",pod="e"}', values: 1x60}
+      - {series: 'etcd_server_quota_backend_bytes{namespace="shop",cluster="off",pod="e"}', values: 100x60}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{namespace="shop",cluster="off",pod="e"}', values: 85x60}
+      - {series: 'quorate_live_bytes{namespace="shop",cluster="off",pod="e"}', values: 5x60}
+      - {series: 'quorate_compact_when_full{namespace="shop",cluster="off",pod="e"}', values: 0x60}
+      - {series: 'quorate_early_compactions_total{namespace="shop",cluster="off",pod="e"}', values: 0x60}
+      # The counter of a restarted member falls to 0.
+      - {series: 'quorate_ready{namespace="shop",cluster="restarted",pod="f"}', values: 1x60}
+      - {series: 'etcd_server_quota_backend_bytes{namespace="shop",cluster="restarted",pod="f"}', values: 100x60}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{namespace="shop",cluster="restarted",pod="f"}', values: 85x60}
+      - {series: 'quorate_live_bytes{namespace="shop",cluster="restarted",pod="f"}', values: 5x60}
+      - {series: 'quorate_compact_when_full{namespace="shop",cluster="restarted",pod="f"}', values: 1x60}
+      - {series: 'quorate_early_compactions_total{namespace="shop",cluster="restarted",pod="f"}', values: 7x9 0x50}
+    promql_expr_test:
+      # The size is at its lowest in minute 12, and at its highest in minute 14.
+      - expr: count by (cluster) (ALERTS{alertstate="firing",alertname="QuorateQuotaAlmostUsed"})
+        eval_time: 12m
+        exp_samples: [{labels: '{cluster="crowded"}', value: 1}, {labels: '{cluster="mixed"}', value: 1}, {labels: '{cluster="off"}', value: 1}]
+      - expr: count by (cluster) (ALERTS{alertstate="firing",alertname="QuorateQuotaAlmostUsed"})
+        eval_time: 14m
+        exp_samples: [{labels: '{cluster="crowded"}', value: 1}, {labels: '{cluster="mixed"}', value: 1}, {labels: '{cluster="off"}', value: 1}]
+      - expr: count by (cluster) (ALERTS{alertstate="firing",alertname="QuorateHistoryShortened"})
+        eval_time: 12m
+        exp_samples: [{labels: '{cluster="flooded"}', value: 1}, {labels: '{cluster="crowded"}', value: 1}, {labels: '{cluster="mixed"}', value: 1}]
+      - expr: count by (cluster) (ALERTS{alertname="QuorateHistoryShortened"})
+        eval_time: 46m
+        exp_samples: []
+      - expr: count by (cluster) (ALERTS{alertname="QuorateQuotaAlmostUsed"})
+        eval_time: 46m
+        exp_samples: [{labels: '{cluster="off"}', value: 1}]
+
+  - name: one early compaction fires for 15 minutes, although another member leads afterwards
+    interval: 1m
+    input_series:
+      - {series: 'quorate_early_compactions_total{namespace="shop",cluster="demo",pod="demo-0"}', values: 0x9 1x1 stale}
+      - {series: 'quorate_early_compactions_total{namespace="shop",cluster="demo",pod="demo-1"}', values: 0x30}
+    alert_rule_test:
+      - {alertname: QuorateHistoryShortened, eval_time: 9m, exp_alerts: []}
+      - alertname: QuorateHistoryShortened
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo}
+            exp_annotations:
+              summary: Cluster shop/demo has compacted its history early, because its store was almost full.
+              action: Run `quorate ctl top --sort written`. Stop the client that writes too much, or raise `config.quotaBytes`.
+              runbook: docs/monitoring.md#quoratehistoryshortened
+      - {alertname: QuorateHistoryShortened, eval_time: 25m, exp_alerts: []}
+
   - name: free space below twice the reserve fires
     interval: 1m
     input_series:

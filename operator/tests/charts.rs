@@ -383,8 +383,8 @@ fn monitoring_is_optional_and_names_existing_metrics() {
     let dashboard: Value = serde_json::from_str(dashboard).unwrap();
     let panels = dashboard["panels"].as_array().unwrap().iter();
     let rules = items(&find(&added, "PrometheusRule")["spec"]["groups"][0]["rules"]);
-    let queries =
-        panels.map(|panel| &panel["targets"][0]["expr"]).chain(rules.map(|rule| &rule["expr"]));
+    let targets = panels.flat_map(|panel| items(&panel["targets"]));
+    let queries = targets.chain(rules).map(|owner| &owner["expr"]);
     for query in queries.map(|query| query.as_str().unwrap()) {
         let words = query.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let is_metric = |word: &&str| {

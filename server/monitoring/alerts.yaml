@@ -36,16 +36,33 @@ groups:
           summary: Cluster {{ $labels.cluster }} has raised the alarm {{ $labels.alarm_type }}, and refuses puts.
           action: Remove the cause, and then run `quorate ctl alarm disarm`.
           runbook: docs/monitoring.md#quoratealarmraised
+      # Early compactions make the size of a store rise and fall, which would restart the 5 minutes each time. So a member
+      # is rated by the first of these sizes that applies:
+      # - its live data, if it compacts when full, because history cannot fill its store;
+      # - its recent peak, if it lacks that setting while its leader compacts early, because it may still raise NOSPACE;
+      # - its current size.
       - alert: QuorateQuotaAlmostUsed
         expr: >-
-          max by (cluster)
-          (etcd_mvcc_db_total_size_in_use_in_bytes{quorate_role="member"} / (etcd_server_quota_backend_bytes > 0)) > 0.8
+          max by (cluster) ((
+          (quorate_live_bytes{quorate_role="member"} and quorate_compact_when_full == 1)
+          or (max_over_time(etcd_mvcc_db_total_size_in_use_in_bytes{quorate_role="member"}[15m])
+          and on (cluster) increase(quorate_early_compactions_total[15m]) > 0)
+          or etcd_mvcc_db_total_size_in_use_in_bytes{quorate_role="member"}
+          ) / (etcd_server_quota_backend_bytes > 0)) > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Cluster {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its quota.
           action: Delete keys, compact the history, or raise `--quota-backend-bytes`. The cluster refuses writes at 100 %.
           runbook: docs/monitoring.md#quoratequotaalmostused
+      # Only the leader counts an early compaction. The alert ends 15 minutes after the last one.
+      - alert: QuorateHistoryShortened
+        expr: sum by (cluster) (increase(quorate_early_compactions_total{quorate_role="member"}[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has compacted its history early, because its store was almost full.
+          action: Run `quorate ctl top --sort written`. Stop the client that writes too much, or raise `--quota-backend-bytes`.
+          runbook: docs/monitoring.md#quoratehistoryshortened
       - alert: QuoratePrefixQuotaAlmostUsed
         expr: >-
           max by (cluster, prefix, limit) (

@@ -71,6 +71,59 @@ tests:
           - {labels: '{alertname="QuorateMemberSlow"}', value: 1}
           - {labels: '{alertname="QuorateMemberMetricsAbsent"}', value: 1}
 
+  - name: early compactions fire until their flood ends, and do not reset the alert on the quota
+    interval: 1m
+    input_series:
+      # A flood lasts until minute 30. It has little live data.
+      - {series: 'etcd_server_quota_backend_bytes{quorate_role="member",cluster="flooded",instance="a"}', values: 100x60}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{quorate_role="member",cluster="flooded",instance="a"}', values: 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 85x30}
+      - {series: 'quorate_live_bytes{quorate_role="member",cluster="flooded",instance="a"}', values: 5x60}
+      - {series: 'quorate_compact_when_full{quorate_role="member",cluster="flooded",instance="a"}', values: 1x60}
+      - {series: 'quorate_early_compactions_total{quorate_role="member",cluster="flooded",instance="a"}', values: 0+1x30 30x29}
+      # The same flood, with live data that needs attention.
+      - {series: 'etcd_server_quota_backend_bytes{quorate_role="member",cluster="crowded",instance="b"}', values: 100x60}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{quorate_role="member",cluster="crowded",instance="b"}', values: 86 88 90 86 88 90 86 88 90 86 88 90 86 88 90 86 88 90 86 88 90 86 88 90 86 88 90 86 88 90 85x30}
+      - {series: 'quorate_live_bytes{quorate_role="member",cluster="crowded",instance="b"}', values: 82x29 10x30}
+      - {series: 'quorate_compact_when_full{quorate_role="member",cluster="crowded",instance="b"}', values: 1x60}
+      - {series: 'quorate_early_compactions_total{quorate_role="member",cluster="crowded",instance="b"}', values: 0+1x30 30x29}
+      # The same flood, with a member of release 0.7.
+      - {series: 'etcd_server_quota_backend_bytes{quorate_role="member",cluster="mixed",instance="c"}', values: 100x60}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{quorate_role="member",cluster="mixed",instance="c"}', values: 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50x30}
+      - {series: 'quorate_live_bytes{quorate_role="member",cluster="mixed",instance="c"}', values: 5x60}
+      - {series: 'quorate_compact_when_full{quorate_role="member",cluster="mixed",instance="c"}', values: 1x60}
+      - {series: 'quorate_early_compactions_total{quorate_role="member",cluster="mixed",instance="c"}', values: 0+1x30 30x29}
+      - {series: 'etcd_server_quota_backend_bytes{quorate_role="member",cluster="mixed",instance="d"}', values: 100x60}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{quorate_role="member",cluster="mixed",instance="d"}', values: 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50 70 90 50x30}
+      # History fills a store without the setting.
+      - {series: 'etcd_server_quota_backend_bytes{quorate_role="member",cluster="off",instance="e"}', values: 100x60}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{quorate_role="member",cluster="off",instance="e"}', values: 85x60}
+      - {series: 'quorate_live_bytes{quorate_role="member",cluster="off",instance="e"}', values: 5x60}
+      - {series: 'quorate_compact_when_full{quorate_role="member",cluster="off",instance="e"}', values: 0x60}
+      - {series: 'quorate_early_compactions_total{quorate_role="member",cluster="off",instance="e"}', values: 0x60}
+      # The counter of a restarted member falls to 0.
+      - {series: 'etcd_server_quota_backend_bytes{quorate_role="member",cluster="restarted",instance="f"}', values: 100x60}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{quorate_role="member",cluster="restarted",instance="f"}', values: 85x60}
+      - {series: 'quorate_live_bytes{quorate_role="member",cluster="restarted",instance="f"}', values: 5x60}
+      - {series: 'quorate_compact_when_full{quorate_role="member",cluster="restarted",instance="f"}', values: 1x60}
+      - {series: 'quorate_early_compactions_total{quorate_role="member",cluster="restarted",instance="f"}', values: 7x9 0x50}
+    promql_expr_test:
+      # The size is at its lowest in minute 12, and at its highest in minute 14.
+      - expr: count by (cluster) (ALERTS{alertstate="firing",alertname="QuorateQuotaAlmostUsed"})
+        eval_time: 12m
+        exp_samples: [{labels: '{cluster="crowded"}', value: 1}, {labels: '{cluster="mixed"}', value: 1}, {labels: '{cluster="off"}', value: 1}]
+      - expr: count by (cluster) (ALERTS{alertstate="firing",alertname="QuorateQuotaAlmostUsed"})
+        eval_time: 14m
+        exp_samples: [{labels: '{cluster="crowded"}', value: 1}, {labels: '{cluster="mixed"}', value: 1}, {labels: '{cluster="off"}', value: 1}]
+      - expr: count by (cluster) (ALERTS{alertstate="firing",alertname="QuorateHistoryShortened"})
+        eval_time: 12m
+        exp_samples: [{labels: '{cluster="flooded"}', value: 1}, {labels: '{cluster="crowded"}', value: 1}, {labels: '{cluster="mixed"}', value: 1}]
+      - expr: count by (cluster) (ALERTS{alertname="QuorateHistoryShortened"})
+        eval_time: 46m
+        exp_samples: []
+      - expr: count by (cluster) (ALERTS{alertname="QuorateQuotaAlmostUsed"})
+        eval_time: 46m
+        exp_samples: [{labels: '{cluster="off"}', value: 1}]
+
   - name: each limit of a prefix fires from 80 % on
     interval: 1m
     input_series:

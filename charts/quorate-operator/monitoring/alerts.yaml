@@ -28,16 +28,33 @@ groups:
           summary: Cluster {{ or $labels.exported_namespace $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} lacks {{ $value }} members.
           action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} describe qc {{ or $labels.quoratecluster $labels.cluster }}`.
           runbook: docs/monitoring.md#quoratemembersmissing
+      # Early compactions make the size of a store rise and fall, which would restart the 5 minutes each time. So a member
+      # is rated by the first of these sizes that applies:
+      # - its live data, if it compacts when full, because history cannot fill its store;
+      # - its recent peak, if it lacks that setting while its leader compacts early, because it may still raise NOSPACE;
+      # - its current size.
       - alert: QuorateQuotaAlmostUsed
         expr: >-
-          max by (namespace, cluster, quoratecluster)
-          (etcd_mvcc_db_total_size_in_use_in_bytes / etcd_server_quota_backend_bytes and quorate_ready) > 0.8
+          max by (namespace, cluster, quoratecluster) ((
+          (quorate_live_bytes and quorate_compact_when_full == 1)
+          or (max_over_time(etcd_mvcc_db_total_size_in_use_in_bytes[15m])
+          and on (namespace, cluster, quoratecluster) increase(quorate_early_compactions_total[15m]) > 0)
+          or etcd_mvcc_db_total_size_in_use_in_bytes
+          ) / etcd_server_quota_backend_bytes and quorate_ready) > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Cluster {{ $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} uses {{ $value | humanizePercentage }} of its quota.
           action: Delete keys, compact the history, or raise `config.quotaBytes`. The cluster refuses writes at 100 %.
           runbook: docs/monitoring.md#quoratequotaalmostused
+      # Only the leader counts an early compaction. The alert ends 15 minutes after the last one.
+      - alert: QuorateHistoryShortened
+        expr: sum by (namespace, cluster, quoratecluster) (increase(quorate_early_compactions_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} has compacted its history early, because its store was almost full.
+          action: Run `quorate ctl top --sort written`. Stop the client that writes too much, or raise `config.quotaBytes`.
+          runbook: docs/monitoring.md#quoratehistoryshortened
       - alert: QuoratePrefixQuotaAlmostUsed
         expr: >-
           max by (namespace, cluster, quoratecluster, prefix, limit) (
