@@ -204,7 +204,7 @@ fn views_show_hostile_names_as_text() -> Outcome {
     let below = "space?prefix=/app/%3Ci%3E%22%27%E2%80%AE%FF%0A/";
     let pages = [
         address.wait_for("space", &[shown, below, "1 of 8"])?,
-        address.wait_for(below, &[shown, "1 row, until a compaction"])?,
+        address.wait_for(below, &[shown, "1 row, until a compaction", "back to revision 1<"])?,
         address.wait_for("load?window=300&sort=written", &[shown, "127.0.0.1"])?,
     ];
     for page in pages {

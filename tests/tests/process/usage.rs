@@ -11,7 +11,7 @@ use quorate_proto::etcdserverpb as pb;
 use quorate_proto::insightpb::{UsageRequest, UsageResponse};
 use serde_json::Value;
 
-use super::{Outcome, quorate};
+use super::{Outcome, on_both, quorate};
 
 const USAGE: &str = "quorate.insight.v1.Insight/Usage";
 
@@ -54,6 +54,26 @@ fn tree_shows_the_largest_prefixes_first() -> Outcome {
     let printed = output(&tool(server.url()), &["ctl", "usage", "--limit=4", "--keys=2"])?;
     assert_eq!(printed, include_str!("usage.txt"));
     Ok(())
+}
+
+#[test]
+fn history_reaches_back_to_the_last_compaction() -> Outcome {
+    on_both(&[], |server| {
+        let client = Client::open(&server.url())?;
+        let tool = tool(server.url());
+        for _ in 0..9 {
+            client.put("a/key", "")?;
+        }
+        assert_eq!(json(&tool, &["ctl", "usage"])?["oldest_revision"], 1);
+        for (revision, reach) in [(2, "8 revisions"), (9, "1 revision"), (10, "0 revisions")] {
+            client.compact(revision, true)?;
+            assert_eq!(json(&tool, &["ctl", "usage", "a/"])?["oldest_revision"], revision);
+            let printed = output(&tool, &["ctl", "usage"])?;
+            let line = format!("back to revision {revision}, so an undo can go back {reach}.");
+            ensure!(printed.contains(&line), "{printed}");
+        }
+        Ok(())
+    })
 }
 
 #[test]
@@ -149,7 +169,10 @@ fn user_sees_only_a_readable_prefix() -> Outcome {
 
     let tool = tool(server.url());
     let user = format!("--user=shop:{}", password("shop"));
-    assert_eq!(json(&tool, &["ctl", "usage", "shop/", &user])?["prefixes"][0]["keys"], 1);
+    root.send("KV/Compact", pb::CompactionRequest { revision: 2, physical: true })?;
+    let own = json(&tool, &["ctl", "usage", "shop/", &user])?;
+    assert_eq!(own["prefixes"][0]["keys"], 1);
+    assert_eq!(own["oldest_revision"], 2);
     let denied = tool.run(&["ctl", "usage", &user], "")?;
     ensure!(denied.errors.contains("permission denied; name a prefix"), "{denied:?}");
     Ok(())

@@ -3,9 +3,13 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_proto::etcdserverpb::{RangeRequest, RangeResponse, StatusRequest, StatusResponse};
+use quorate_proto::etcdserverpb::watch_request::RequestUnion;
+use quorate_proto::etcdserverpb::{
+    RangeRequest, RangeResponse, StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest,
+};
 use quorate_proto::insightpb::{UsageRequest, UsageResponse, UsageTotals};
-use tonic::Code;
+use tokio_stream::StreamExt as _;
+use tonic::{Code, Response, Status};
 
 use super::{CallError, CallFault, Connection, FailoverClient, or_unsupported};
 use crate::logic::mvcc::{KeyRows, Revision, Row, RowKey, prefix_range, stored};
@@ -41,6 +45,8 @@ pub(crate) struct StoreStatus {
     pub(crate) file_bytes: u64,
     pub(crate) in_use_bytes: u64,
     pub(crate) alarms: Vec<String>,
+    /// The oldest revision that can still be read: that of the last compaction, or else 1. `None` if it is unknown.
+    pub(crate) oldest_revision: Option<i64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +69,10 @@ impl Usage {
     /// Returns the store if only the size of its file tells how full it is.
     pub(crate) fn store_with_unlisted_history(&self) -> Option<&StoreStatus> {
         self.store.as_ref().filter(|_| !self.has_history())
+    }
+
+    pub(crate) fn oldest_revision(&self) -> Option<i64> {
+        self.store.as_ref()?.oldest_revision
     }
 
     pub(crate) fn total(&self) -> UsageTotals {
@@ -97,13 +107,48 @@ pub(crate) async fn read(
         if !usage.has_history() {
             usage.response.quota_bytes = status.db_size_quota.try_into().unwrap_or(0);
         }
+        let (key, _) = prefix_range(request.prefix.clone());
+        let call = async |member: Connection| oldest_revision(member, key.clone()).await;
         usage.store = Some(StoreStatus {
+            oldest_revision: client.call("watch", call).await.ok(),
             file_bytes: status.db_size.try_into().unwrap_or(0),
             in_use_bytes: status.db_size_in_use.try_into().unwrap_or(0),
             alarms: BTreeSet::from_iter(alarms(&status)).into_iter().map(str::to_owned).collect(),
         });
     }
     Ok(usage)
+}
+
+/// Returns the oldest revision that a member can read. The user needs read permission on `key`. No quorum is needed.
+///
+/// The only cheap response with the revision of the last compaction is the one that cancels a watch from an older
+/// revision. A store that was never compacted would not cancel that watch, so a range rules this case out first.
+async fn oldest_revision(member: Connection, key: Bytes) -> Result<Response<i64>, Status> {
+    let first = RangeRequest {
+        key: key.clone(),
+        revision: 1,
+        count_only: true,
+        serializable: true,
+        ..RangeRequest::default()
+    };
+    match member.kv().range(first).await {
+        Err(status) if status.message().contains(COMPACTED) => {}
+        other => return other.map(|response| response.map(|_| 1)),
+    }
+
+    let create = WatchCreateRequest { key, start_revision: 1, ..WatchCreateRequest::default() };
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let requests = tokio_stream::once(request).chain(tokio_stream::pending());
+    let mut responses = member.watch().watch(requests).await?.into_inner();
+    while let Some(response) = responses.message().await? {
+        if response.compact_revision > 0 {
+            return Ok(Response::new(response.compact_revision));
+        }
+        if response.canceled {
+            break;
+        }
+    }
+    Err(Status::aborted("the watch has ended without the revision of the compaction"))
 }
 
 /// Returns the names of the cluster's alarms, like `NOSPACE`. The status has them even without a quorum.

@@ -67,6 +67,7 @@ impl Reply for Usage {
                 );
             }
         }
+        self.write_reach(text);
     }
 
     fn json(&self, _: bool) -> Json {
@@ -88,6 +89,7 @@ impl Reply for Usage {
             ("quota_bytes", quota_bytes),
             ("file_bytes", of_store(|store| store.file_bytes.into())),
             ("file_in_use_bytes", of_store(|store| store.in_use_bytes.into())),
+            ("oldest_revision", self.oldest_revision().map_or(Json::Null, Json::from)),
             ("alarms", of_store(|store| Json::list(&store.alarms, |alarm| alarm.into()))),
             ("prefixes", Json::list(&response.prefixes, |prefix| self.prefix_json(prefix))),
             ("largest_keys", Json::list(&response.largest_keys, |key| self.key_json(key))),
@@ -123,6 +125,17 @@ impl Usage {
             0 => String::new(),
             quota => format!(", {} of the {} quota", percent(bytes, quota), size(quota)),
         }
+    }
+
+    /// The store records no times, so only revisions can say how far back the history reaches.
+    fn write_reach(&self, text: &mut Text) {
+        let Some(oldest) = self.oldest_revision() else { return };
+        // A compaction may have passed the revision at which the keys were counted.
+        let count = (self.response.header.unwrap_or_default().revision - oldest).max(0);
+        let revisions = counted(count.unsigned_abs(), "revision", "revisions");
+        text.line(format!(
+            "\nThe history reaches back to revision {oldest}, so an undo can go back {revisions}."
+        ));
     }
 
     fn write_store(&self, text: &mut Text) {
@@ -356,7 +369,8 @@ mod tests {
             (2_000_000_000, 1_000_000_000, true),
             (2_000_000, 100_000, true),
         ] {
-            let store = StoreStatus { file_bytes, in_use_bytes, alarms: Vec::new() };
+            let store =
+                StoreStatus { file_bytes, in_use_bytes, alarms: Vec::new(), oldest_revision: None };
             assert_eq!(needs_defrag(&store), expected, "{in_use_bytes} of {file_bytes}");
         }
     }
