@@ -67,6 +67,7 @@ mod top;
 mod traces;
 mod undelete;
 mod undo_checks;
+mod undo_near_quota;
 mod usage;
 mod writeback;
 

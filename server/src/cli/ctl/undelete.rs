@@ -18,8 +18,8 @@ use super::{Failure, say};
 use crate::config::time_ms;
 use crate::text::counted;
 use crate::tools::undo::{
-    Bound, Change, Choice, Obstacle, Plan, Selection, Undelete, UndeleteRequest, Window, Writer,
-    plan_undelete,
+    Bound, Change, Choice, EarlyCompaction, Obstacle, Plan, Selection, Undelete, UndeleteRequest,
+    Window, Writer, plan_undelete,
 };
 
 const GRANTS: &str = "These objects grant access. Check that none was revoked on purpose:";
@@ -86,6 +86,10 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     if let Some(refusal) = &found.refusal {
         return Err(advisor.refuse(refusal));
     }
+    let added_bytes = plan.changes().map(Change::added_bytes).sum();
+    let compaction =
+        EarlyCompaction::predict(&client.failover, request.backup.as_ref(), added_bytes).await;
+    compaction.iter().for_each(|compaction| advisor.warn_of(compaction));
 
     // Write, and print the totals also after a failure.
     let mut totals = Totals {
@@ -103,7 +107,8 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
             totals.count(&why);
             output.print(&line(change, Some(&why)))
         };
-        let mut writer = Writer::new(&client.failover, &request.root, &mut report);
+        let mut writer = Writer::new(&client.failover, &request.root, &mut report)
+            .persistent(compaction.is_some());
         written = writer.write_plan(plan).await;
         totals.restored = Some(writer.written);
     }
@@ -119,18 +124,22 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         let watched = advisor.watch(&client.failover, &objects, totals.failed).await;
         watched.inspect_err(|_| advisor.advise(&found.advice))?;
     } else if totals.planned > 0 && found.missing.is_empty() {
-        let revision = found.last_revision;
-        // The next run plans again. Without these flags, it could choose a deletion that happens after this run.
-        let flags = match request.window {
-            Some(_) => format!("--since {} --until {revision}", found.first_revision),
-            None => format!("--revision {revision}"),
-        };
-        say(&format!(
-            "To write these keys, add --yes. To keep this plan even if more keys are deleted in the meantime, \
-             use {flags}."
-        ));
+        explain_how_to_write(&found, &request);
     }
     conclude(&found, &totals, &mut advisor)
+}
+
+fn explain_how_to_write(found: &Undelete, request: &UndeleteRequest) {
+    let revision = found.last_revision;
+    // The next run plans again. Without these flags, it could choose a deletion that happens after this run.
+    let flags = match request.window {
+        Some(_) => format!("--since {} --until {revision}", found.first_revision),
+        None => format!("--revision {revision}"),
+    };
+    say(&format!(
+        "To write these keys, add --yes. To keep this plan even if more keys are deleted in the meantime, \
+             use {flags}."
+    ));
 }
 
 /// The keys that need attention come last.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::cluster::{get, if_permitted};
+use super::cluster::{COMPACTED, get, if_permitted};
 use super::kubernetes::rules::{Objects, by_uid};
 use super::kubernetes::{Details, Object, routine};
 use super::plan::Plan;
@@ -116,15 +116,30 @@ impl Written {
         let root = &first.path.root;
         let cluster = Cluster::open(client, probe_key).await?;
         let own = Selection::Keys(self.objects.keys().cloned().collect());
+        let from_history = self.taken_in_history(cluster, root, &own).await;
+        let is_compacted = from_history.is_err()
+            && cluster.probe(self.revision).await.is_err_and(|error| error.is_caused_by(COMPACTED));
+        if !is_compacted && let Some(taken) = if_permitted(from_history)? {
+            return Ok(taken);
+        }
+
+        // The user may not watch the whole root, or a compaction has removed the history since the plan, perhaps because
+        // these very writes have filled the store. So check only whether the written objects still exist.
+        let live = cluster.objects(root, &own, 0).await?;
+        let is_gone = |key: &Bytes| live.get(key).is_none_or(|it| it.is_terminating);
+        let gone = self.objects.iter().filter(|(key, it)| is_gone(key) && self.must_stay(it));
+        Ok(gone.map(|(key, _)| key.clone()).collect())
+    }
+
+    /// Reads the result of [`Written::watch`] from the history since the plan. `own` are the written objects.
+    async fn taken_in_history(
+        &self,
+        cluster: Cluster<'_>,
+        root: &str,
+        own: &Selection,
+    ) -> Result<BTreeSet<Bytes>, UndoError> {
         let revisions = self.revision + 1..=cluster.revision;
-        let ended = if_permitted(cluster.ended_keys(root, &own.widened(root), revisions).await)?;
-        let Some(ended) = ended else {
-            // The user may not watch the whole root, so check only whether the written objects still exist.
-            let live = cluster.objects(root, &own, 0).await?;
-            let is_gone = |key: &Bytes| live.get(key).is_none_or(|it| it.is_terminating);
-            let gone = self.objects.iter().filter(|(key, it)| is_gone(key) && self.must_stay(it));
-            return Ok(gone.map(|(key, _)| key.clone()).collect());
-        };
+        let ended = cluster.ended_keys(root, &own.widened(root), revisions).await?;
 
         // The garbage collector may not have finished when the plan was made. A dependent that was still alive then is
         // not in the plan, and the collector may delete it although its owner is back. Report such dependents too, or

@@ -50,6 +50,7 @@
 //! source, cluster    read old and current versions; `history` joins several sources
 //! facts              gathers all that a plan depends on
 //! controllers        checks the garbage collector before the writes, and all controllers afterwards
+//! space              predicts whether the writes make the cluster compact its history
 //! write              writes a plan
 //! ---- no I/O below ----
 //! ledger, accident   list all losses in a history, and choose those of one mistake
@@ -81,6 +82,7 @@ mod replacement;
 mod revert;
 mod selection;
 mod source;
+mod space;
 mod survey;
 #[cfg(test)]
 mod tests;
@@ -101,6 +103,7 @@ pub(crate) use self::plan::{Change, Obstacle, Plan};
 pub(crate) use self::revert::{Revert, RevertRequest};
 pub(crate) use self::selection::Selection;
 pub(crate) use self::source::Backup;
+pub(crate) use self::space::EarlyCompaction;
 pub(crate) use self::undelete::{Undelete, UndeleteRequest, plan_undelete};
 pub(crate) use self::window::{Bound, Window};
 pub(crate) use self::write::{Spool, Writer};

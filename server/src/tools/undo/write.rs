@@ -10,6 +10,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Seek as _, Write as _};
+use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -17,11 +18,13 @@ use quorate_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use tempfile::SpooledTempFile;
+use tokio::time::Instant;
+use tonic::Code;
 
 use super::cluster::get;
 use super::plan::{Change, Obstacle, Plan, TRANSACTION_KEYS_MAX};
 use super::{DENIED, UndoError};
-use crate::tools::client::{Connection, FailoverClient};
+use crate::tools::client::{CallError, CallFault, Connection, FailoverClient, RETRY_INTERVAL};
 
 /// The size limit of a batch of unrelated changes. A larger change gets a transaction of its own.
 const BATCH_BYTES_MAX: usize = 256 << 10;
@@ -30,7 +33,10 @@ const DENIALS_MAX: usize = 100;
 /// The wait between a restored CRD and its custom resources. The API server needs a moment before it serves the CRD. If
 /// the garbage collector looks up a custom resource before then, it takes that owner as absent, and deletes its
 /// dependents.
-const DEFINITION_PAUSE: std::time::Duration = std::time::Duration::from_secs(2);
+const DEFINITION_PAUSE: Duration = Duration::from_secs(2);
+/// How long a persistent writer repeats one transaction. A backup can delay an early compaction by 10 s, and the
+/// compaction of a large store takes further seconds.
+const PERSISTENCE_MAX: Duration = Duration::from_secs(120);
 /// A larger spool moves to a temporary file.
 const SPOOL_MEMORY_BYTES_MAX: usize = 16 << 20;
 /// Refusals that may concern only some keys of a transaction.
@@ -52,6 +58,7 @@ pub(crate) struct Writer<'a, E> {
     /// The Kubernetes objects that could not be written. Later objects that need one as namespace or owner are skipped.
     failed: BTreeSet<Bytes>,
     denials: usize,
+    is_persistent: bool,
 }
 
 impl<'a, E: From<UndoError>> Writer<'a, E> {
@@ -61,7 +68,23 @@ impl<'a, E: From<UndoError>> Writer<'a, E> {
         root: &'a str,
         report: &'a mut dyn FnMut(&Change, Obstacle) -> Result<(), E>,
     ) -> Self {
-        Self { client, root, report, written: 0, failed: BTreeSet::new(), denials: 0 }
+        Self {
+            client,
+            root,
+            report,
+            written: 0,
+            failed: BTreeSet::new(),
+            denials: 0,
+            is_persistent: false,
+        }
+    }
+
+    /// Makes the writer repeat a transaction after a timeout or an outage, if `is_persistent`.
+    ///
+    /// Normally the writer gives up, and the user repeats the command. That is impossible once an early compaction has
+    /// removed the old values, and writes are most likely to time out while they wait for exactly that compaction.
+    pub(crate) fn persistent(self, is_persistent: bool) -> Self {
+        Self { is_persistent, ..self }
     }
 
     pub(crate) async fn write_spool(&mut self, spool: Spool) -> Result<(), E> {
@@ -179,7 +202,16 @@ impl<'a, E: From<UndoError>> Writer<'a, E> {
             return Ok(Some(Obstacle::TooLarge));
         }
         let call = async |member: Connection| member.kv().txn(request.clone()).await;
-        match self.client.call("txn", call).await {
+        let deadline = Instant::now() + PERSISTENCE_MAX;
+        let mut result = self.client.call("txn", &call).await;
+        while self.is_persistent
+            && result.as_ref().is_err_and(is_transient)
+            && Instant::now() < deadline
+        {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            result = self.client.call("txn", &call).await;
+        }
+        match result {
             Ok(reply) => Ok((!reply.succeeded).then_some(Obstacle::Changed)),
             Err(error) => match REFUSALS.into_iter().find(|(text, _)| error.is_caused_by(text)) {
                 Some((_, obstacle)) => Ok(Some(obstacle)),
@@ -199,6 +231,16 @@ impl<'a, E: From<UndoError>> Writer<'a, E> {
             return Err(UndoError::Refused(reason).into());
         }
         Ok(())
+    }
+}
+
+/// Returns whether the same request may succeed a moment later.
+fn is_transient(error: &CallError) -> bool {
+    match error.cause {
+        CallFault::Refused(Code::Unavailable | Code::DeadlineExceeded) => true,
+        CallFault::Refused(_) => error.is_caused_by("too many requests"),
+        CallFault::TimedOut | CallFault::Unreachable => true,
+        CallFault::Invalid => false,
     }
 }
 

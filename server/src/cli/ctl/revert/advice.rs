@@ -7,12 +7,14 @@ use bytes::Bytes;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 
-use super::super::args::globals;
+use super::super::args::{globals, is_set};
 use super::super::{Failure, say};
 use super::with_remedy;
-use crate::text::{self, counted, shell_word};
+use crate::text::{self, counted, percent, shell_word, size};
 use crate::tools::client::FailoverClient;
-use crate::tools::undo::{Advice, Plan, Refusal, Selection, Step, WATCH_TIME, Written};
+use crate::tools::undo::{
+    Advice, EarlyCompaction, Plan, Refusal, Selection, Step, WATCH_TIME, Written,
+};
 
 /// A message names at most this many reasons or keys.
 const NAMED_MAX: usize = 10;
@@ -43,6 +45,20 @@ impl<'a> Advisor<'a> {
         lines.extend(refusal.advice.iter().map(|advice| self.line(advice)));
         lines.push("--force overrides this refusal.".to_owned());
         Failure::new(Failure::ERROR, lines.join("\n"))
+    }
+
+    /// Warns that the plan's writes may cost the history. With `--yes`, it is too late for the user to save it.
+    pub(in crate::cli::ctl) fn warn_of(&mut self, compaction: &EarlyCompaction) {
+        let EarlyCompaction { store_bytes, quota_bytes } = *compaction;
+        say(&format!(
+            "Warning: these writes would bring the store to {} of its {} quota, so the cluster may compact its history \
+             early. This command does not need the history again, but a later undo may not find its old values.",
+            percent(store_bytes, quota_bytes),
+            size(quota_bytes)
+        ));
+        if !is_set(self.args, "yes") {
+            say(&self.snapshot());
+        }
     }
 
     /// Prints the steps for skipped keys, whose old versions a compaction would remove.

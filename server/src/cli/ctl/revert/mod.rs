@@ -19,7 +19,8 @@ use super::{Failure, say};
 use crate::config::time_ms;
 use crate::tools::backup::archive::{Target, time_text};
 use crate::tools::undo::{
-    Change, DENIED, Obstacle, Revert, RevertRequest, Selection, Spool, Writer,
+    Change, DENIED, EarlyCompaction, Obstacle, Plan, Revert, RevertRequest, Selection, Spool,
+    Writer,
 };
 
 /// Returns the flags that choose a time and a source.
@@ -50,8 +51,10 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     // Read and print all changes. The spool stays empty without `--yes`.
     let mut totals = Totals::default();
     let mut spool = Spool::new();
+    let mut added_bytes = 0;
     let mut take = |change: &Change, obstacle: Option<Obstacle>| {
         totals.print(output, change, obstacle.as_ref())?;
+        added_bytes += if obstacle.is_none() { change.added_bytes() } else { 0 };
         if obstacle.is_none() && is_set(args, "yes") {
             spool.push(change)?;
         }
@@ -61,17 +64,15 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         Revert::read(&client.failover, &request, &mut take).await.map_err(unwritten)?;
     totals.from_revision = from_revision;
     totals.to_revision = to_revision;
-    plan.changes().try_for_each(|change| totals.print(output, change, None))?;
-    plan.skipped.iter().try_for_each(|(change, why)| totals.print(output, change, Some(why)))?;
-    notes.iter().try_for_each(|text| output.print(&Note { key: None, text }))?;
-    for (key, text) in &summary::warnings(output, summary::RELEASED, &plan.warnings) {
-        // Scripts of earlier releases expect only keys and totals on standard output.
-        say(&Note { key: Some(key), text }.line(output.hex));
-    }
+    print_plan(output, &plan, &notes, &mut totals)?;
     let mut advisor = Advisor::new(args, revision);
     if let Some(refusal) = refusal {
         return Err(advisor.refuse(&refusal));
     }
+    added_bytes += plan.changes().map(Change::added_bytes).sum::<u64>();
+    let compaction =
+        EarlyCompaction::predict(&client.failover, request.backup.as_ref(), added_bytes).await;
+    compaction.iter().for_each(|compaction| advisor.warn_of(compaction));
     if totals.has_hazard {
         advisor.explain_skips(true);
     }
@@ -91,7 +92,8 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         objects.forget(&change.key);
         totals.print(output, change, Some(&why))
     };
-    let mut writer = Writer::new(&client.failover, &request.root, &mut report);
+    let mut writer =
+        Writer::new(&client.failover, &request.root, &mut report).persistent(compaction.is_some());
     let written = match writer.write_spool(spool).await {
         Ok(()) => writer.write_plan(plan).await,
         failed => failed,
@@ -111,6 +113,23 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         0 => lost_claims.map_or(Ok(()), |reason| Err(Failure::new(Failure::ERROR, reason))),
         keys => Err(Failure::new(Failure::ERROR, format!("keys that were not reverted: {keys}"))),
     }
+}
+
+/// Prints the changes of Kubernetes objects, and the remarks on the whole revert.
+fn print_plan(
+    output: Output,
+    plan: &Plan,
+    notes: &[String],
+    totals: &mut Totals,
+) -> Result<(), Failure> {
+    plan.changes().try_for_each(|change| totals.print(output, change, None))?;
+    plan.skipped.iter().try_for_each(|(change, why)| totals.print(output, change, Some(why)))?;
+    notes.iter().try_for_each(|text| output.print(&Note { key: None, text }))?;
+    for (key, text) in &summary::warnings(output, summary::RELEASED, &plan.warnings) {
+        // Scripts of earlier releases expect only keys and totals on standard output.
+        say(&Note { key: Some(key), text }.line(output.hex));
+    }
+    Ok(())
 }
 
 /// Returns how to repeat a command whose `--to-time` is an age. The same age would later mean another state.

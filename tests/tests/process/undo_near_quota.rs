@@ -1,0 +1,118 @@
+//! An undo whose own writes cause an early compaction brings all keys back, and warns that it may be the last one.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use quorate_harness::blocking::Client;
+use quorate_harness::login::Login;
+use quorate_harness::process::Server;
+use quorate_harness::process::cluster::Cluster;
+use serde_json::json;
+
+use super::revert::{contents, ctl, delete_prefix, expect};
+use super::{Outcome, quorate};
+
+const QUOTA: &str = "--quota-backend-bytes=16000000";
+const COMPACT_WHEN_FULL: &str = "--quorate-compact-when-full";
+const VALUE_BYTES: usize = 100_000;
+/// The keys take two thirds of the quota, so their second copy does not fit beside the first.
+const KEYS: usize = 106;
+const WARNING: &str = "a later undo may not find its old values";
+
+type Contents = BTreeMap<Bytes, (Bytes, i64)>;
+
+fn start_cluster() -> Result<Cluster> {
+    Cluster::start(&quorate().patient().with(&[QUOTA, COMPACT_WHEN_FULL]), 3)
+}
+
+/// Writes the keys of `p/`, and deletes them. Returns the store as it was before the deletion.
+fn fill_and_delete(server: &Server) -> Result<Contents> {
+    let client = Client::open(&server.url())?;
+    for number in 0..KEYS {
+        client.put(&format!("p/{number:03}"), vec![number as u8; VALUE_BYTES])?;
+    }
+    let before = contents(server, 0)?;
+    delete_prefix(&Login::anonymous(&server.url())?, b"p/")?;
+    Ok(before)
+}
+
+fn is_compacted(server: &Server, revision: i64) -> bool {
+    contents(server, revision).is_err_and(|error| error.to_string().contains("has been compacted"))
+}
+
+#[test]
+fn undelete_survives_the_compaction_that_it_causes() -> Outcome {
+    let cluster = start_cluster()?;
+    let follower = &cluster[cluster.others(cluster.leader()?)[0]];
+    let small = Client::open(&follower.url())?;
+    let small_revision = small.put("small", "1")?;
+    small.delete("small")?;
+    let before = fill_and_delete(follower)?;
+
+    // A plan that leaves the store far from its quota has no warning.
+    let plan = ctl(follower.address(), "undelete small", 0)?;
+    ensure!(!plan.contains(WARNING), "{plan}");
+    expect(follower, "undelete --prefix p/", 0, &[WARNING, "quorate ctl snapshot save"])?;
+    let restored = format!("{KEYS} restored");
+    expect(follower, "undelete --prefix p/ --yes", 0, &[WARNING, &restored])?;
+    for member in 0..3 {
+        ensure!(contents(&cluster[member], 0)? == before, "member {member} has other keys");
+    }
+
+    // The warning was right.
+    ensure!(is_compacted(follower, small_revision));
+    expect(follower, "undelete small", 1, &["found no such deletion"])
+}
+
+/// The compaction has taken the source by the time that a write times out, so the user could not repeat the command.
+#[test]
+fn undelete_outlasts_a_backup_that_delays_the_compaction() -> Outcome {
+    let server = Server::start(&quorate().with(&[QUOTA, COMPACT_WHEN_FULL]))?;
+    let before = fill_and_delete(&server)?;
+    let backup_client = Client::open(&server.url())?;
+    let _unread_backup = backup_client.snapshot()?;
+    expect(&server, "undelete --prefix p/ --yes", 0, &[WARNING, &format!("{KEYS} restored")])?;
+    ensure!(contents(&server, 0)? == before);
+    Ok(())
+}
+
+/// The revert's own writes are the only history, so the compaction also takes the revisions that it watches afterwards.
+#[test]
+fn revert_checks_its_objects_without_their_history() -> Outcome {
+    let cluster = start_cluster()?;
+    let server = &cluster[0];
+    let client = Client::open(&server.url())?;
+    let fill = |letter: &str| -> Result<i64> {
+        let mut revision = 0;
+        for number in 0..KEYS {
+            let name = format!("map-{number:03}");
+            let metadata = json!({"name": name, "uid": name, "namespace": "shop"});
+            let object = json!({"apiVersion": "v1", "metadata": metadata, "data": letter.repeat(VALUE_BYTES)});
+            revision =
+                client.put(&format!("/registry/configmaps/shop/{name}"), object.to_string())?;
+        }
+        Ok(revision)
+    };
+    fill("a")?;
+    let before = contents(server, 0)?;
+    let file = server.folder().join("good.db").display().to_string();
+    ctl(server.address(), format!("snapshot save {file}"), 0)?;
+    let bad = fill("b")?;
+    client.compact(bad, true)?;
+
+    let line = format!("revert --prefix /registry/configmaps/ --source {file} --yes");
+    expect(server, &line, 0, &[WARNING, &format!("{KEYS} reverted"), "Watching the objects"])?;
+    ensure!(contents(server, 0)? == before);
+    ensure!(is_compacted(server, bad));
+    Ok(())
+}
+
+#[test]
+fn store_without_the_setting_gets_no_warning() -> Outcome {
+    let server = Server::start(&quorate().with(&[QUOTA]))?;
+    fill_and_delete(&server)?;
+    let plan = ctl(server.address(), "undelete --prefix p/", 0)?;
+    ensure!(!plan.contains(WARNING), "{plan}");
+    Ok(())
+}
