@@ -207,7 +207,7 @@ class AlertScenarios:
     def alerts(self):
         """A healthy cluster under load raises no alert. A full store, a stopped archiver and a lost quorum raise theirs."""
         with contextlib.ExitStack() as undo:
-            undo.enter_context(self.cluster(SMALL, 1, config={"quotaBytes": f"{QUOTA_MIB}Mi"}))
+            undo.enter_context(self.cluster(SMALL, 1, config={"quotaBytes": f"{QUOTA_MIB}Mi", "compactWhenFull": False}))
             undo.enter_context(self.cluster(NAME))
             undo.enter_context(scheduled(NAME, self.target(NAME), continuous={}))
             condition(NAME, "Ready", "True")

@@ -6,6 +6,7 @@ import shlex
 
 import pki
 from continuous import keys
+from history import check_variable
 from kube import (
     annotate,
     apply,
@@ -99,6 +100,7 @@ class RestoreScenarios:
         reach(request, "Complete")
         check(ready(NAME, 180)["clusterID"] != replaced, "the cluster has its former ID")
         check(values(NAME) == expected, f"the cluster has {values(NAME)}")
+        check_variable(NAME, ["true"])
         print(f"    revision {served}, now {keys(NAME)[1]}")
         check(keys(NAME)[1] > served, "the revision went back")
 

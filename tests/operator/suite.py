@@ -70,6 +70,7 @@ from cut_off import CutOffScenarios  # noqa: E402
 from evidence import EvidenceScenarios  # noqa: E402
 from gitops import GitOpsScenarios  # noqa: E402
 from growth import GrowthScenarios  # noqa: E402
+from history import HistoryScenarios, check_variable  # noqa: E402
 from kube import (  # noqa: E402
     CONTEXT, MANIFESTS, NAMESPACE, TOP, Failure, annotate, apply, check, claims, cluster, conditions, events, follow, get,
     inside, iptables_for, is_ipv6, kubectl, patch, pods, ready, reported, rolled, run, uids, until,
@@ -102,7 +103,7 @@ class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
     EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
-    ManualScenarios, RollbackScenarios, TakeoverScenarios, AccidentScenarios, AlertScenarios,
+    ManualScenarios, RollbackScenarios, TakeoverScenarios, AccidentScenarios, AlertScenarios, HistoryScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -480,6 +481,7 @@ class Suite(
         with self.cluster("restored", replicas=1, bootstrap={"fromBackup": {"backupRef": {"name": "saved"}}}):
             reply = json.loads(self.etcdctl("restored", "get", "kept", "-w", "json"))
             check(reply["count"] == 1, f"the key is gone: {reply}")
+            check_variable("restored", [])
             check(reply["header"]["revision"] > 1_000_000_000, f"the revision went back: {reply}")
             jobs = kubectl("get", "jobs", "-o", "name")
             check("restored-restore" not in jobs, "a pod of the restore keeps the disk, so nobody can replace it")
@@ -523,7 +525,7 @@ class Suite(
 
     def fill(self):
         """A full cluster refuses puts and says so, until a person enlarges its quota."""
-        config = lambda size: {"config": {"quotaBytes": size}}
+        config = lambda size: {"config": {"quotaBytes": size, "compactWhenFull": False}}
         with self.cluster("full", replicas=1, **config("1Mi")):
             value = "x" * 100_000
             fill = lambda: kubectl("exec", "full-0", "--", "etcdctl", "put", "key", value)
@@ -582,6 +584,7 @@ class Suite(
         annotate("kept", "adopt-claims", uid)
         ready("kept")
         check(self.etcdctl("kept", "get", "kept").split() == ["kept", "yes"], "the key is gone")
+        check_variable("kept", ["true"])
         patch("kept", {"storage": {"onDelete": "Delete"}})
         ready("kept")
         kubectl("delete", "qc", "kept")
@@ -755,6 +758,8 @@ GROUPS = [
     ["empty_successor", "old_bootstrap", "resume_successor", "restore_unplaced", "plugin_laptop", "plugin_undo"],
     ["standby", "replaced_disks"],
     ["lost_objects", "quiet_scaling", "small_volume", "fresh_forecast"],
+    ["compact_when_full"],
+    ["rewritten_config_map"],
     ["kamaji"],
     ["grow_first"],
     ["planned_work"],
@@ -778,7 +783,7 @@ NEED_LAB = [
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
     "corrupt_store", "cut_off", "fleet", "small_volume", "fresh_forecast", "manual", "alerts",
     "rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes",
-    "unmountable", "unmountable_majority", "lose_zone", "colocated",
+    "unmountable", "unmountable_majority", "lose_zone", "colocated", "rewritten_config_map",
 ]
 # These start dozens of clusters, so they need optimized members, and run only if the command line names them.
 LARGE = ["idle", "fleet"]
