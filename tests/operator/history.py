@@ -14,6 +14,7 @@ import urllib.error
 import urllib.request
 
 from kube import (
+    TOP,
     Failure,
     annotate,
     check,
@@ -29,6 +30,7 @@ from kube import (
     until,
     url_host,
 )
+from security import changes_operator, helm, released_chart
 
 VARIABLE = "QUORATE_COMPACT_WHEN_FULL"
 QUOTA_MIB = 64
@@ -151,6 +153,18 @@ class HistoryScenarios:
             patch(name, {"config": {"compactWhenFull": None}, "podTemplate": {"env": [{"name": VARIABLE, "value": "false"}]}})
             rolled(name, before)
             check_variable(name, ["false"])
+
+    def operator_rollback(self):
+        """A new cluster keeps its members and their variable through a rollback of the operator, and the next upgrade."""
+        commit = (TOP / "tests/releases/list.txt").read_text().split()[-1]
+        self.install()
+        with tempfile.TemporaryDirectory() as old, self.cluster("recorded") as name:
+            changes_operator(name, lambda: helm("upgrade", *released_chart(commit, self.last_image, old)))
+            changes_operator(name, self.install)
+            before = uids(name)
+            annotate(name, "restart", "now")
+            rolled(name, before)
+            check_variable(name, ["true"])
 
     def rewritten_config_map(self):
         """Under a kube-apiserver, changes of a large ConfigMap write three times the quota. None fails, and no cache lists again."""
