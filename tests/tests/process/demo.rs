@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
 use quorate_harness::load::Session;
-use quorate_harness::process::{run_to_end, wait_until};
+use quorate_harness::process::{get_plain, run_to_end, wait_until};
 use quorate_harness::release::KilledOnDrop;
 use quorate_harness::tool::Tool;
 use quorate_proto::etcdserverpb::RangeRequest;
@@ -77,6 +77,9 @@ fn demo_serves_until_interrupt() -> Outcome {
     Session::open(urls[0])?.put("k".into(), "v".into())?;
     let request = RangeRequest { key: "k".into(), ..Default::default() };
     ensure!(Session::open(urls[2])?.range(request)?.0.count == 1, "the members are no cluster");
+    let address = urls[0].trim_start_matches("http://").parse()?;
+    let (_, metrics) = get_plain(address, "/metrics", DEADLINE)?;
+    ensure!(metrics.contains("\nquorate_compact_when_full 1\n"), "history can fill the demo");
 
     let process = leader.split_whitespace().last().context("the table shows processes")?;
     let process = Pid::from_raw(process.parse()?).context("no process is 0")?;
