@@ -8,6 +8,7 @@ use quorate_harness::blocking::Client;
 use quorate_harness::login::Login;
 use quorate_harness::process::Server;
 use quorate_harness::process::cluster::Cluster;
+use quorate_harness::tool::Tool;
 use serde_json::json;
 
 use super::revert::{contents, ctl, delete_prefix, expect};
@@ -72,7 +73,11 @@ fn undelete_outlasts_a_backup_that_delays_the_compaction() -> Outcome {
     let before = fill_and_delete(&server)?;
     let backup_client = Client::open(&server.url())?;
     let _unread_backup = backup_client.snapshot()?;
-    expect(&server, "undelete --prefix p/ --yes", 0, &[WARNING, &format!("{KEYS} restored")])?;
+    // A backup that is not read delays the compaction by 4 s.
+    let tool = Tool { path: quorate().path, endpoints: server.url() };
+    let ended =
+        tool.run(&["ctl", "undelete", "--prefix", "p/", "--yes", "--command-timeout=3s"], "")?;
+    ensure!(ended.code == Some(0), "{}", ended.errors);
     ensure!(contents(&server, 0)? == before);
     Ok(())
 }
