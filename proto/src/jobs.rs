@@ -1,4 +1,7 @@
-//! The contract between `quorate snapshot` in a pod and the operator: what a command did, as types.
+//! The contract between `quorate snapshot` in a pod and the operator.
+//!
+//! The operator configures a Job by the environment variables that this module defines. They are variables because an
+//! older image refuses an unknown flag, but ignores an unknown variable. The Job then reports what it did, as types:
 //!
 //! ```text
 //! SNAPSHOT_REPORT=/dev/termination-log quorate snapshot save s3://b/1.db
@@ -9,7 +12,6 @@
 //!
 //! If [`REPORT_VARIABLE`] names a file, every subcommand writes one [`Report`] to that file as its last act. It does so
 //! also after a failure, and instead of a `--result` with the same file. Without the variable, no output changes.
-//! It is a variable because older images refuse an unknown flag.
 //!
 //! The operator decides by the typed fields, and only shows the texts. Either side may be the newer one:
 //!
@@ -19,12 +21,49 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The file in which a container leaves its result. Kubernetes keeps its content in the status of the pod.
+pub const RESULT_FILE: &str = "/dev/termination-log";
+
 /// The variable that names the file for the [`Report`].
 pub const REPORT_VARIABLE: &str = "SNAPSHOT_REPORT";
 /// The variable with `NAMESPACE/NAME` of the cluster that a Job or an archiver saves.
 pub const OWNER_VARIABLE: &str = "SNAPSHOT_OWNER";
+/// The variable with the ID of the cluster whose data a restore replaces, in hexadecimal.
+pub const REPLACES_VARIABLE: &str = "SNAPSHOT_REPLACES";
+/// The variable with the IDs that a cluster object has had, as `ID@TIME,ID@TIME,ID`. The last ID is the current one.
+///
+/// Each `TIME` is in seconds since 1970. By then, the next ID had replaced that ID. `save` and `follow` record this order.
+pub const LINEAGE_VARIABLE: &str = "SNAPSHOT_LINEAGE";
+/// The variable with the secret age keys that encrypt and decrypt backups.
+pub const KEY_VARIABLE: &str = "QUORATE_BACKUP_KEY";
+
 /// If this variable is `true`, `save` looks for [`BumpHashes`], which can take three more scans of the snapshot.
 pub const BUMP_VARIABLE: &str = "SNAPSHOT_HASH_BUMP";
+/// If this variable is `true`, `save` accepts an existing snapshot that its archive links.
+///
+/// The operator sets it in backup Jobs with an archive, whose attempts share one file name.
+pub const ACCEPT_LINKED_VARIABLE: &str = "SNAPSHOT_ACCEPT_LINKED";
+/// If this variable is `true`, `save` lets all users read the snapshot's file.
+///
+/// The operator sets it in backup Jobs with a PVC, because a restore Job may have another UID.
+pub const READABLE_BY_ALL_VARIABLE: &str = "SNAPSHOT_READABLE_BY_ALL";
+/// If this variable is `true`, every command refuses a key in [`KEY_VARIABLE`].
+///
+/// The operator sets it for a plain backup, whose environment is the Secret of its target.
+pub const REFUSES_KEY_VARIABLE: &str = "SNAPSHOT_REFUSES_KEY";
+/// If this variable is `true`, `restore` and `resume` refuse a backup that has auth on.
+///
+/// The operator sets it for a cluster without TLS.
+pub const REFUSE_AUTH_VARIABLE: &str = "SNAPSHOT_REFUSE_AUTH";
+/// If this variable is `true`, `status` succeeds if the target responds that the snapshot is missing.
+///
+/// The operator sets it when it asks for an absent snapshot, only to learn whether the target works.
+pub const CHECKS_TARGET_VARIABLE: &str = "SNAPSHOT_CHECKS_TARGET";
+/// If this variable is `true`, a variable such as `ENDPOINT` configures the object store even without its prefix.
+///
+/// The operator sets it in Jobs whose environment is the Secret of the backup target.
+pub const UNPREFIXED_VARIABLE: &str = "SNAPSHOT_UNPREFIXED_VARIABLES";
+
 /// The size of a container's termination message. [`Report::encode`] stays within it.
 pub const REPORT_BYTES_MAX: usize = 4096;
 

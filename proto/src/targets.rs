@@ -5,12 +5,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The variable with the ID of the cluster whose data a restore replaces, in hexadecimal.
-pub const REPLACES_VARIABLE: &str = "SNAPSHOT_REPLACES";
-/// The variable with the IDs that a cluster object has had, as `ID@TIME,ID@TIME,ID`. The last ID is the current one.
-///
-/// Each `TIME` is in seconds since 1970. By then, the next ID had replaced that ID. `save` and `follow` record this order.
-pub const LINEAGE_VARIABLE: &str = "SNAPSHOT_LINEAGE";
+// Released programs import these variables from here.
+pub use crate::jobs::{LINEAGE_VARIABLE, REPLACES_VARIABLE};
+
 /// The value of `quorate snapshot resume --choose` that starts without keys.
 pub const EMPTY_CHOICE: &str = "empty";
 /// A restored cluster begins this many revisions after its backup, which covers the writes that no backup has. So

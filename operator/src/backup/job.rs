@@ -13,8 +13,11 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::ResourceExt;
 use kube::api::ObjectMeta;
-use quorate_proto::jobs::{OWNER_VARIABLE, REPORT_VARIABLE};
-use quorate_proto::targets::LINEAGE_VARIABLE;
+pub(crate) use quorate_proto::jobs::RESULT_FILE;
+use quorate_proto::jobs::{
+    KEY_VARIABLE, LINEAGE_VARIABLE, OWNER_VARIABLE, READABLE_BY_ALL_VARIABLE, REFUSES_KEY_VARIABLE,
+    REPORT_VARIABLE, UNPREFIXED_VARIABLE,
+};
 use serde_json::{Value, json};
 
 use super::settings;
@@ -30,16 +33,12 @@ use crate::values::hash;
 
 /// Where a volume claim is mounted.
 const VOLUME: &str = "/backups";
-/// Kubernetes keeps the content of this file in the status of the pod.
-pub(crate) const RESULT_FILE: &str = "/dev/termination-log";
 /// A Job that takes longer is ended.
 const SECONDS_MAX: i64 = 6 * 3600;
 pub(super) const FINISHED_SECONDS: i32 = 24 * 3600;
 /// Name of the container that runs `quorate snapshot`. A sidecar may stand before it.
 pub const CONTAINER: &str = "snapshot";
 
-/// The variable with the keys that encrypt and decrypt.
-pub(super) const KEY_VARIABLE: &str = "QUORATE_BACKUP_KEY";
 /// The `emptyDir` at `/tmp`.
 pub(super) const SCRATCH_VOLUME: &str = "quorate-tmp";
 /// Names the archive of which a snapshot is a base.
@@ -343,11 +342,11 @@ fn build(mut settings: PodSettings, store: Store, mut args: Vec<String>) -> JobS
         args.push(ENCRYPT_FLAG.to_owned());
     } else if writes && secret.is_some() {
         // A key in the target's Secret would encrypt backups whose records name no key, so the command refuses it.
-        env.push(pods::variable("SNAPSHOT_REFUSES_KEY", "true"));
+        env.push(pods::variable(REFUSES_KEY_VARIABLE, "true"));
     }
     if target.volume_claim.is_some() && args.first().is_some_and(|command| command == "save") {
         // A restore Job may have another UID. An older image would refuse a flag, but ignores a variable.
-        env.push(pods::variable("SNAPSHOT_READABLE_BY_ALL", "true"));
+        env.push(pods::variable(READABLE_BY_ALL_VARIABLE, "true"));
     }
     let added = &mut settings.pod_template;
     added.env = settings::merged(std::mem::take(&mut added.env), env, |variable| &variable.name);
@@ -429,7 +428,7 @@ fn access(target: &Target) -> (Vec<EnvVar>, Option<&str>) {
     };
     if secret.is_some() {
         // A key such as `ENDPOINT` in this Secret is meant for the store. Version 0.1 always assumes that.
-        set("SNAPSHOT_UNPREFIXED_VARIABLES", "true");
+        set(UNPREFIXED_VARIABLE, "true");
     }
     let name = secret.as_ref().map(|secret| secret.name.as_str());
     (env, name)

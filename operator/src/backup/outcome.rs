@@ -3,9 +3,9 @@
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodSpec};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
-use quorate_proto::jobs::{Fault, Report, exit};
+use quorate_proto::jobs::{Fault, KEY_VARIABLE, Report, exit};
 
-use super::job::{self, CONTAINER, KEY_VARIABLE};
+use super::job::{self, CONTAINER};
 use super::legacy;
 
 /// Longer texts of a pod are cut. A refused restore ends with its nearest points, and an Event takes 1,024 bytes.

@@ -2,8 +2,8 @@
 
 use k8s_openapi::jiff::SignedDuration;
 use kube::ResourceExt as _;
+use quorate_proto::jobs::KEY_VARIABLE;
 
-use super::job::KEY_VARIABLE;
 use super::settings::{self, knows_keys};
 use crate::api::keys::{ARCHIVE, DELETE, IMAGE, ORIGIN};
 use crate::api::v1alpha1::{BackupStatus, Encryption, QuorateBackup, QuorateCluster, Snapshot};

@@ -242,12 +242,14 @@ const CONFINED: &[(&str, &[&str])] = &[
     // This type of tonic dials.
     ("Endpoint", &["member::net"]),
     // `consensus` reads changes of the configuration from entries. `config` shares its parsers with the plugin.
+    // `backup` shares the variables and the reports of Jobs with the operator.
     (
         "quorate_proto",
         &[
             "cli",
             "tools::console",
             "tools::undo",
+            "tools::backup",
             "tools::client",
             "member::grpc",
             "member::api",

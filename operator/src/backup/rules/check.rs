@@ -1,12 +1,12 @@
 //! Finds out whether a schedule can reach its target, long before its first run.
 //!
 //! Only a pod has the credentials. So a Job asks for a snapshot that does not exist, which every image can do and which
-//! writes nothing. With [`CHECK_VARIABLE`], the Job succeeds if the target responds that the snapshot is missing.
+//! writes nothing. With [`CHECKS_TARGET_VARIABLE`], the Job succeeds if the target responds that the snapshot is missing.
 //! Images up to 0.4 ignore the variable and fail, so their fault must tell a missing snapshot from a missing bucket.
 
 use k8s_openapi::api::batch::v1::Job;
 use kube::ResourceExt as _;
-use quorate_proto::jobs::Fault;
+use quorate_proto::jobs::{CHECKS_TARGET_VARIABLE, Fault};
 use serde_json::json;
 
 use super::draft::Draft;
@@ -20,8 +20,6 @@ use crate::backup::state::{has_ended, is_saved};
 use crate::owners::{belongs_to, owned_by};
 use crate::values::hash;
 
-/// Lets `quorate snapshot status` exit with 0 if only the snapshot is missing.
-const CHECK_VARIABLE: &str = "SNAPSHOT_CHECKS_TARGET";
 const SECONDS_MAX: i64 = 600;
 /// Kubernetes deletes a failed check after this time, and the operator then starts the next check.
 const RETRY_S: i32 = 60;
@@ -87,7 +85,7 @@ fn start(draft: &mut Draft, cluster: &QuorateCluster, name: &str) -> Option<Stri
     let store = draft.schedule.store();
     let args = vec!["status".to_owned(), job::location(store.target, name)];
     let mut spec = job::running(cluster, store, args, 0);
-    job::set_variable(&mut spec, CHECK_VARIABLE, "true");
+    job::set_variable(&mut spec, CHECKS_TARGET_VARIABLE, "true");
     spec.backoff_limit = Some(0);
     spec.active_deadline_seconds = Some(SECONDS_MAX);
     spec.ttl_seconds_after_finished = Some(RETRY_S);

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::Container;
-use quorate_proto::jobs::{OWNER_VARIABLE, REPORT_VARIABLE, Report, Warning, WarningKind};
+use quorate_proto::jobs::{
+    OWNER_VARIABLE, REFUSE_AUTH_VARIABLE, REPORT_VARIABLE, Report, Warning, WarningKind,
+};
 use quorate_proto::targets::RESTORED_REVISIONS;
 use serde_json::json;
 
@@ -181,7 +183,7 @@ pub(crate) fn job(cluster: &Cluster, volume: &Volume, mut spec: JobSpec) -> Job 
     spec.ttl_seconds_after_finished = None;
     if !cluster.ports.client.has_tls() {
         // Without TLS the operator could not log in, so the Job must fail while the members still serve.
-        job::set_variable(&mut spec, "SNAPSHOT_REFUSE_AUTH", "true");
+        job::set_variable(&mut spec, REFUSE_AUTH_VARIABLE, "true");
     }
     let mut metadata = cluster.metadata(&cluster.restore_name());
     // Selectors find the members' pods by the cluster's labels, so the Job must not have those labels.

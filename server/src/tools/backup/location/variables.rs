@@ -2,7 +2,7 @@
 //!
 //! `object_store` knows most settings by two names, such as `AWS_ENDPOINT` and `ENDPOINT`. The prefixed name wins.
 //! A name as common as `ENDPOINT` may belong to another program. It counts only if the credentials lack the prefix
-//! too, or if [`UNPREFIXED`] is `true`.
+//! too, or if [`UNPREFIXED_VARIABLE`] is `true`.
 //!
 //! `object_store` panics on a value that does not fit into a URL or a header, so all values are checked here.
 //! Errors never quote a value, which may be a secret.
@@ -11,8 +11,8 @@ use std::ffi::OsString;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// The operator sets this variable in Jobs, whose environment is the Secret of the backup target.
-const UNPREFIXED: &str = "SNAPSHOT_UNPREFIXED_VARIABLES";
+use quorate_proto::jobs::UNPREFIXED_VARIABLE;
+
 const DEFAULT_STALL_LIMIT: Duration = Duration::from_secs(60);
 
 /// Names of settings that other programs use too.
@@ -134,7 +134,7 @@ pub(super) fn read<K: FromStr + PartialEq>(
         if value.is_empty() {
             continue;
         }
-        if name == UNPREFIXED {
+        if name == UNPREFIXED_VARIABLE {
             takes_all = value == "true";
         } else if name.to_ascii_uppercase().strip_prefix(provider.prefix) == Some("CA_BUNDLE") {
             ca_bundle = Some(value);
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn prefixed_name_wins_in_a_secret_too() {
-        let environment = format!("{UNPREFIXED}=true AWS_DEFAULT_REGION=own REGION=other");
+        let environment = format!("{UNPREFIXED_VARIABLE}=true AWS_DEFAULT_REGION=own REGION=other");
         assert_eq!(values(&environment).unwrap(), ["own"]);
     }
 
