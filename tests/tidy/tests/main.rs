@@ -105,6 +105,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "logic::consensus",
             "logic::auth",
             "logic::mvcc",
+            "text",
             "platform",
         ],
     ),
@@ -235,6 +236,31 @@ const IMPURE: &[&str] = &[
     "rustix",
 ];
 
+/// The backup commands, which the simulator runs as a Job does. They get flags, variables, output, time, randomness and
+/// the member's disk from their caller.
+const COMMANDS: &str = "server/src/tools/backup/commands/";
+/// Names that [`COMMANDS`] does not contain.
+const OF_THE_PROCESS: &[&str] = &[
+    "clap",
+    "ArgMatches",
+    "env",
+    "print!",
+    "println!",
+    "eprint!",
+    "eprintln!",
+    "stdout",
+    "stderr",
+    "tracing",
+    "tokio",
+    "thread::sleep",
+    "Instant::now",
+    "SystemTime",
+    "now_ms",
+    "getrandom",
+    "OsFs",
+    "BulkFs",
+];
+
 /// Crates that only some folders may name, so that each can be replaced in one place.
 const CONFINED: &[(&str, &[&str])] = &[
     ("raft", &["logic::consensus"]),
@@ -347,7 +373,7 @@ fn unmatched(tree: &Tree) -> Vec<String> {
         names.remove(folder);
     }
     let exists = |path: &str| tree.rust().any(|file| file.path.starts_with(path));
-    names.extend(UNLIMITED.iter().filter(|path| !exists(path)));
+    names.extend(UNLIMITED.iter().chain(&[COMMANDS]).filter(|path| !exists(path)));
     names.iter().map(|name| format!("`{name}` matches no file")).collect()
 }
 
@@ -385,6 +411,17 @@ fn pure_folders_do_no_io() {
 fn impure(tree: &Tree) -> Vec<String> {
     let pure = tree.server().filter(|(folder, _)| layer_of(folder) == PURE);
     pure.flat_map(|(_, file)| file.lines_with(IMPURE)).collect()
+}
+
+#[test]
+fn backup_commands_neither_parse_nor_print() {
+    let found = bound_to_the_process(Tree::of_the_project());
+    assert_none(&found, "add a field to the request, or ask the `Host`");
+}
+
+fn bound_to_the_process(tree: &Tree) -> Vec<String> {
+    let commands = tree.rust().filter(|file| file.path.starts_with(COMMANDS));
+    commands.flat_map(|file| file.lines_with(OF_THE_PROCESS)).collect()
 }
 
 #[test]
@@ -588,6 +625,17 @@ mod rules {
         assert_eq!(found, ["server/src/logic/mvcc/a.rs:3: use std::time::Instant;"]);
         assert_eq!(impure(&server("storage/a.rs", text)).len(), 0);
         assert_eq!(escaped(&server("logic/mvcc/a.rs", "redb::a();\nnot_redb::b();\n")).len(), 1);
+    }
+
+    #[test]
+    fn commands_name_no_flag_parser_variable_or_output() {
+        let count = |path, line| bound_to_the_process(&server(path, line)).len();
+        for line in ["use clap::Arg;", "std::env::var_os(A);", "use std::{env, io};", "println!();"]
+        {
+            assert_eq!(count("tools/backup/commands/retry/a.rs", line), 1, "{line}");
+            assert_eq!(count("cli/snapshot/a.rs", line), 0, "{line}");
+        }
+        assert_eq!(count("tools/backup/commands/a.rs", "host.say(envelope);"), 0);
     }
 
     #[test]

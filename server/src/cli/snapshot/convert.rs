@@ -1,17 +1,17 @@
 //! `quorate snapshot convert` and `save --etcd-version`: snapshots for the way back to etcd.
 
-use std::fs::File;
-use std::io;
-
 use clap::{Arg, ArgMatches, Command};
 use quorate_proto::jobs::Report;
 
-use super::progress::Progress;
-use super::save::{Draft, PRIVATE_MODE, check, mark};
-use super::{CommandError, failed, fetch_marked, flag, keyring, open, place, say, warn_if_stale};
-use crate::storage::backup::{self, ConvertError, EtcdVersion, Image};
+use super::terminal::{Progress, Terminal, say};
+use super::{flag, place};
+use crate::storage::backup::EtcdVersion;
+use crate::tools::backup::commands::error::CommandError;
+use crate::tools::backup::commands::snapshots::{
+    Draft, PRIVATE_MODE, check, convert, fetch_marked, mark, open, say_next_step, warn_if_stale,
+};
 use crate::tools::backup::encryption::Keyring;
-use crate::tools::backup::location::{LocalFile, Location, Manifest, Marks, Provenance};
+use crate::tools::backup::location::{Location, Manifest, Marks, Provenance};
 
 pub(super) const NAME: &str = "convert";
 pub(super) const VERSION: &str = "etcd-version";
@@ -39,62 +39,31 @@ pub(super) fn command() -> Command {
         ))
 }
 
-pub(super) async fn run(source: &Location, args: &ArgMatches) -> Result<(), CommandError> {
+pub(super) async fn run(
+    source: &Location,
+    args: &ArgMatches,
+    keyring: &Keyring,
+) -> Result<(), CommandError> {
     let target = Location::parse(args.get_one::<String>(TARGET).expect("clap requires it"))?;
     let version = *args.get_one(VERSION).expect("clap requires it");
-    let keyring = keyring(args)?;
-    let draft = Draft::new(target.part(PRIVATE_MODE)?, &keyring)?;
+    let draft = Draft::new(target.part(PRIVATE_MODE)?, keyring)?;
 
-    let (file, marks) = fetch_marked(source, &keyring).await?;
+    let (file, marks) = fetch_marked(&Terminal, source, keyring).await?;
     let image = open(file.path(), source)?;
     // The new digest must not vouch for corrupt bytes.
     if !args.get_flag("skip-hash-check") {
         image.check_digest()?;
     }
-    write(&image, source, version, draft.plaintext())?;
+    convert(&image, source, version, draft.plaintext())?;
 
     let summary = check(&open(draft.plaintext().path(), &target)?, &target)?;
-    warn_if_stale(source, marks);
+    warn_if_stale(&Terminal, source, marks);
     let Marks { may_be_stale, is_lossy } = marks;
     let manifest = Manifest { summary, may_be_stale, is_lossy, provenance: Provenance::default() };
     target.store(draft.finish()?, &manifest, false, &mut Progress::callback("Uploaded")).await?;
     if let Location::File(path) = &target {
-        mark(path, &manifest, &mut Report::default());
+        mark(&Terminal, path, &manifest, &mut Report::default());
     }
     say(&format!("Converted revision {} (keys: {}) to {target}", summary.revision, summary.keys))?;
-    say_next_step(version, &keyring)
-}
-
-/// Returns the file for a snapshot before its conversion. It lies beside a plain target, because TMPDIR may be small.
-pub(super) fn scratch(target: &Location, keyring: &Keyring) -> Result<LocalFile, CommandError> {
-    let Location::File(path) = target else { return Ok(LocalFile::unnamed()?) };
-    if !keyring.is_empty() {
-        return Ok(LocalFile::unnamed()?);
-    }
-    Ok(LocalFile::part_of(&path.with_added_extension("unconverted"), PRIVATE_MODE)?)
-}
-
-/// Converts `image`, which was read from `place`, and syncs the result.
-pub(super) fn write(
-    image: &Image,
-    place: &Location,
-    version: EtcdVersion,
-    target: &LocalFile,
-) -> Result<(), CommandError> {
-    let write = || {
-        let mut file = File::create(target.path())?;
-        backup::convert(image, version, &mut file)?;
-        Ok(file.sync_all()?)
-    };
-    write().map_err(|error| match error {
-        ConvertError::Read(error) => error.into(),
-        ConvertError::Write(error) => failed(&format!("write {}", target.place()))(error),
-        ConvertError::Unknown(_) => failed(&format!("convert {place}"))(io::Error::other(error)),
-    })
-}
-
-pub(super) fn say_next_step(version: EtcdVersion, keyring: &Keyring) -> Result<(), CommandError> {
-    let first =
-        if keyring.is_empty() { "Restore" } else { "Decrypt it with `age -d`, and restore" };
-    say(&format!("{first} it with `etcdutl snapshot restore` of etcd {version}."))
+    say_next_step(&Terminal, version, keyring)
 }

@@ -21,13 +21,15 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use quorate_transport::Connector;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::progress::Progress;
-use super::{CommandError, SnapshotError, failed};
-use crate::storage::backup::{DIGEST_BYTES, Download, Image};
+use super::terminal::Progress;
+use crate::storage::backup::{Download, Image};
 use crate::storage::os_fs::open_read_only;
+use crate::tools::backup::commands::error::{CommandError, SnapshotError, failed};
+use crate::tools::backup::commands::{Origin, RunningCluster};
 use crate::tools::backup::location::LocalFile;
 use crate::tools::backup::saved_revision;
 use crate::tools::client::{
@@ -55,17 +57,6 @@ pub(in crate::cli) struct Endpoints<'a> {
     pub(in crate::cli) time_limit: Option<Duration>,
 }
 
-/// Facts about a downloaded snapshot that its file lacks.
-pub(super) struct Origin {
-    pub(super) version: String,
-    pub(super) time_ms: i64,
-    pub(super) cluster: u64,
-    /// The warning for a snapshot that no quorum has confirmed.
-    pub(super) staleness: Option<String>,
-    /// For [`Image::downloaded_with`].
-    pub(super) matched_digest: Option<[u8; DIGEST_BYTES]>,
-}
-
 /// A member that has responded.
 struct Candidate<'a> {
     endpoint: &'a str,
@@ -88,9 +79,17 @@ struct Search<'a> {
     failure: Option<(&'a str, String)>,
 }
 
+impl RunningCluster for Endpoints<'_> {
+    fn download<'a>(
+        &'a self,
+        file: &'a LocalFile,
+    ) -> LocalBoxFuture<'a, Result<Origin, CommandError>> {
+        Box::pin(self.search(file))
+    }
+}
+
 impl Endpoints<'_> {
-    /// Writes a snapshot to `file`.
-    pub(super) async fn download(&self, file: &LocalFile) -> Result<Origin, CommandError> {
+    async fn search(&self, file: &LocalFile) -> Result<Origin, CommandError> {
         let endpoints: Vec<&str> = split_endpoints(self.urls).collect();
         // Silent endpoints must leave a part of a short time limit to the download.
         let shares = 2 * u32::try_from(endpoints.len()).unwrap_or(u32::MAX / 4) + 2;

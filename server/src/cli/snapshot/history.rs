@@ -10,11 +10,13 @@ use clap::{Arg, ArgMatches, value_parser};
 use serde_json::{Value, json};
 
 use super::bursts::{self, Collector};
-use super::{CommandError, archive, failed, flag, warn};
+use super::flag;
+use super::terminal::warn;
 use crate::config::time_ms;
 use crate::tools::backup::archive::{
     Archive, ArchiveError, Filter, Listed, Span, TimelineId, history, time_text,
 };
+use crate::tools::backup::commands::error::{CommandError, archive_failed, failed};
 use crate::tools::manifest::{self, Secrets};
 
 /// The part of a key that one line shows.
@@ -92,7 +94,7 @@ pub(super) async fn run(archive: &Archive, args: &ArgMatches) -> Result<(), Comm
     ];
     let given = details.into_iter().find(|(name, _)| args.get_flag(name));
     let detail = given.map_or(Detail::FirstKey, |(_, detail)| detail);
-    let filter = filter(args, detail).map_err(archive::failed("list", archive))?;
+    let filter = filter(args, detail).map_err(archive_failed("list", archive))?;
     let is_json = args.get_one::<String>("write-out").is_some_and(|format| format == "json");
     let mut output = Output { out: BufWriter::new(io::stdout().lock()), is_json, detail, count: 0 };
 
@@ -110,7 +112,7 @@ pub(super) async fn run(archive: &Archive, args: &ArgMatches) -> Result<(), Comm
         written.is_ok()
     };
     let omissions = history(archive, &filter, &mut take).await;
-    let omissions = omissions.map_err(archive::failed("list", archive))?;
+    let omissions = omissions.map_err(archive_failed("list", archive))?;
     let found = collector.finish();
     let finished = match lists_bursts {
         true => bursts::list(&mut output.out, found, is_json),
@@ -127,7 +129,7 @@ pub(super) async fn run(archive: &Archive, args: &ArgMatches) -> Result<(), Comm
         return Ok(());
     }
     let reason = "the list lacks revisions; `quorate snapshot verify` names the defects";
-    Err(archive::failed("list all of", archive)(ArchiveError::Refused(reason.to_owned())))
+    Err(archive_failed("list all of", archive)(ArchiveError::Refused(reason.to_owned())))
 }
 
 fn filter(args: &ArgMatches, detail: Detail) -> Result<Filter, ArchiveError> {

@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::{PathBufValueParser, TypedValueParser as _};
 use clap::{Arg, ArgMatches};
+use quorate_proto::jobs::KEY_VARIABLE;
 
-use super::{CommandError, warn};
+use super::job::refuses_key;
+use super::terminal::warn;
+use crate::tools::backup::commands::error::CommandError;
 use crate::tools::backup::encryption::{KeyError, Keyring};
 use crate::tools::client::{Credentials, split_endpoints};
 
 /// `--key-file` is the TLS key of a member, which a restore takes too.
 const FILE_FLAG: &str = "backup-key-file";
-const VARIABLE: &str = "QUORATE_BACKUP_KEY";
-/// The operator sets this variable to `true` for a plain backup, whose environment is the Secret of its target.
-const REFUSES_KEY: &str = "SNAPSHOT_REFUSES_KEY";
 const SECRET_PREFIX: &str = "AGE-SECRET-KEY-";
 /// Enough for 500 post-quantum keys with their comments.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -45,21 +45,22 @@ pub(in crate::cli) fn given(args: &ArgMatches) -> Result<Keyring, CommandError> 
 
 /// Returns an empty keyring only if the variable is not set. An empty Secret must not lead to a plain backup.
 pub(super) fn of_variable() -> Result<Keyring, CommandError> {
-    let Some(text) = std::env::var_os(VARIABLE) else { return Ok(Keyring::default()) };
-    if std::env::var_os(REFUSES_KEY).is_some_and(|value| value == "true") {
+    let Some(text) = std::env::var_os(KEY_VARIABLE) else { return Ok(Keyring::default()) };
+    if refuses_key() {
         let reason = "this backup is plain; move the key to a Secret of its own, and name that in encryption.secretRef";
-        return Err(unusable(VARIABLE, reason.to_owned()));
+        return Err(unusable(KEY_VARIABLE, reason.to_owned()));
     }
     if text.is_empty() {
         let reason = "it is set but empty; set it to a secret age key, or unset it";
-        return Err(unusable(VARIABLE, reason.to_owned()));
+        return Err(unusable(KEY_VARIABLE, reason.to_owned()));
     }
-    Keyring::parse(&text.to_string_lossy()).map_err(|error| unusable(VARIABLE, error.to_string()))
+    Keyring::parse(&text.to_string_lossy())
+        .map_err(|error| unusable(KEY_VARIABLE, error.to_string()))
 }
 
 /// Returns the error for `--encrypt` without a key.
 pub(super) fn missing() -> CommandError {
-    let reason = format!("no key is given; give one with --{FILE_FLAG} or in {VARIABLE}");
+    let reason = format!("no key is given; give one with --{FILE_FLAG} or in {KEY_VARIABLE}");
     unusable("--encrypt", reason)
 }
 
@@ -71,7 +72,7 @@ pub(super) fn warn_of_unread_variables() {
         if is_ours && name.contains("BACKUP_KEY") {
             warn(&format!(
                 "{name} has no effect, so this command neither encrypts nor decrypts; give the file with \
-                 `quorate snapshot --{FILE_FLAG}`, or its content in {VARIABLE}"
+                 `quorate snapshot --{FILE_FLAG}`, or its content in {KEY_VARIABLE}"
             ));
         }
     }
@@ -90,7 +91,7 @@ pub(super) fn refuse_in_tls_flags(
         if path.as_deref().is_some_and(|path| !is_left_to_tls(path) && has_age_key(path)) {
             let reason = format!(
                 "it is for TLS, but has an age key; to encrypt, give the secret key's file with \
-                 `quorate snapshot --{FILE_FLAG}`, or its content in {VARIABLE}"
+                 `quorate snapshot --{FILE_FLAG}`, or its content in {KEY_VARIABLE}"
             );
             return Err(unusable(flag, reason));
         }
@@ -114,7 +115,9 @@ fn has_age_key(path: &Path) -> bool {
 fn read_file(path: &Path) -> KeyFile {
     let name = path.display().to_string();
     if name.to_ascii_uppercase().contains(SECRET_PREFIX) && !path.exists() {
-        return Err(format!("it takes the name of a file; only {VARIABLE} takes the key itself"));
+        return Err(format!(
+            "it takes the name of a file; only {KEY_VARIABLE} takes the key itself"
+        ));
     }
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));

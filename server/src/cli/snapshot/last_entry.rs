@@ -5,9 +5,13 @@ use std::sync::Arc;
 
 use clap::{Arg, ArgMatches, Command};
 
-use super::{CommandError, report, retry, say};
+use super::job::JobSettings;
+use super::report;
+use super::terminal::{Terminal, say};
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
+use crate::tools::backup::commands::error::CommandError;
+use crate::tools::backup::commands::retry;
 use crate::tools::backup::last_entry;
 
 pub(super) const NAME: &str = "last-entry";
@@ -26,17 +30,16 @@ pub(super) fn command() -> Command {
         .arg(path("result", "FILE").help("Also write the line to this file"))
 }
 
-pub(super) fn run(args: &ArgMatches) -> Result<(), CommandError> {
+pub(super) async fn run(args: &ArgMatches, job: &JobSettings) -> Result<(), CommandError> {
     let path = |name| args.get_one::<PathBuf>(name).map(PathBuf::as_path);
     let data_dir = path("data-dir").expect("clap requires it");
     let fs: SharedFs = Arc::new(OsFs);
     // The Job of this command asks for no report, which would replace the result.
-    let is_job = path("result").is_some_and(retry::is_termination_message);
+    let is_job = job.signs.has_result_for_kubernetes;
     let (cluster, position) =
-        retry::when_unlocked(is_job, || last_entry(&fs, data_dir, path("wal-dir")))?;
+        retry::when_unlocked(&Terminal, is_job, || last_entry(&fs, data_dir, path("wal-dir")))
+            .await?;
     let line = format!("{cluster:x} {} {}", position.term, position.index);
-    if let Some(file) = path("result") {
-        report::write_unless_reported(file, &line)?;
-    }
+    report::write_unless_reported(job, &line)?;
     say(&line)
 }

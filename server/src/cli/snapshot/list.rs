@@ -3,9 +3,11 @@
 use clap::{Arg, ArgMatches, Command};
 use quorate_proto::targets::{ListedBackup, Listing, Newest};
 
-use super::{CommandError, place, say, warn};
+use super::place;
+use super::terminal::{say, warn};
 use crate::text::escaped;
-use crate::tools::backup::archive::{ArchiveError, time_text};
+use crate::tools::backup::archive::time_text;
+use crate::tools::backup::commands::error::{CommandError, listing_failed};
 use crate::tools::backup::location::{Folder, Location};
 use crate::tools::backup::survey::{Backup, Choice, Lineage, Survey};
 
@@ -28,11 +30,6 @@ pub(super) fn command() -> Command {
 
 pub(super) fn target_arg() -> Arg {
     place("A directory, or a URL like s3://bucket/prefix").value_name("TARGET")
-}
-
-pub(super) fn listing_failed(target: &Location) -> impl FnOnce(ArchiveError) -> CommandError {
-    let action = format!("list the backups in {target}");
-    |error| CommandError::Archive { action, error }
 }
 
 pub(super) async fn run(target: &Location, args: &ArgMatches) -> Result<(), CommandError> {

@@ -9,13 +9,17 @@ use clap::{ArgMatches, Command};
 use quorate_proto::etcdserverpb::ResponseHeader;
 use quorate_proto::insightpb::{UsageRequest, UsageResponse};
 
-use super::{CommandError, SnapshotError, failed, fetch, keyring, open, place};
+use super::place;
+use super::terminal::Terminal;
 use crate::cli::ctl::usage::{self, Source, Usage};
 use crate::cli::ctl::{Failure, etcdutl};
 use crate::logic::mvcc::{KeyRows, Row, RowKey, stored};
 use crate::logic::usage::Tally;
 use crate::storage::backup::{Image, ImageError};
 use crate::tools::backup::archive::Archive;
+use crate::tools::backup::commands::error::{CommandError, SnapshotError, failed};
+use crate::tools::backup::commands::snapshots::{fetch, open};
+use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::Location;
 
 pub(super) fn command() -> Command {
@@ -27,18 +31,21 @@ pub(super) fn command() -> Command {
         .arg(etcdutl::write_out().help("Output format: simple or json"))
 }
 
-pub(super) async fn run(place: &Location, args: &ArgMatches) -> Result<(), CommandError> {
+pub(super) async fn run(
+    place: &Location,
+    args: &ArgMatches,
+    keyring: &Keyring,
+) -> Result<(), CommandError> {
     let refused = |reason: String| failed("show the usage")(io::Error::other(reason));
     let explain = |failure: Failure| refused(failure.to_string());
     let request = usage::request(args).map_err(explain)?;
     let format: &String = args.get_one("write-out").expect("it has a default");
     let print = usage::printer(format).map_err(explain)?;
 
-    let keyring = keyring(args)?;
     if Archive::find(place, keyring.clone()).await.is_some() {
         return Err(refused(format!("{place} is a directory or an archive; name a snapshot file")));
     }
-    let file = fetch(place, &keyring).await?;
+    let file = fetch(&Terminal, place, keyring).await?;
     let image = open(file.path(), place)?;
     match image.check_digest() {
         // A copy of etcd's `member/snap/db` has no digest.

@@ -10,7 +10,8 @@
 //! - `location` keeps backups in files and in object storage.
 //! - `survey` lists the backups in a target, and finds the newest state among them.
 //! - `resume` decides from which backup a new cluster starts, and records that start.
-//! - `simulation` tests the archive, the archiver and `resume` from a seed. Only the feature of that name builds it.
+//! - `commands` puts these parts together as `save`, `restore`, `resume` and `delete`, with the retries of their Jobs.
+//! - `simulation` tests the archive, the archiver and the commands from a seed. Only the feature of that name builds it.
 //!
 //! # Which backup is the newest
 //!
@@ -88,6 +89,7 @@
 
 pub(crate) mod archive;
 pub(crate) mod archiver;
+pub(crate) mod commands;
 pub(crate) mod encryption;
 pub(crate) mod location;
 mod migrate;

@@ -1,6 +1,6 @@
 //! Decides from which backup a new cluster starts, and records each restore in the target.
 //!
-//! `quorate snapshot resume`, its dry run and the simulator all take these steps:
+//! `commands::resume` takes these steps, and its dry run all but the third:
 //!
 //! 1. [`Search::until_quiet`] lists the target, and watches whether an archive still grows.
 //! 2. [`Search::newest`] chooses a backup, or ends in a doubt. [`Search::find`] takes a person's choice instead.

@@ -24,12 +24,13 @@ use tracing::level_filters::LevelFilter;
 use self::records::Records;
 use self::source::{Reader, Source};
 use self::status::Faults;
-use super::{CommandError, archive, credentials, failed};
+use super::{Invocation, credentials};
 use crate::config;
 use crate::telemetry::{self, LogConfig, LogFormat, LogOutput};
 use crate::tools::backup::archive::{Archive, ArchiveError, now_ms, random, survey};
 use crate::tools::backup::archiver::{Action, Archiver, Event, Moment, Part};
-use crate::tools::backup::location::Location;
+use crate::tools::backup::commands::error::{CommandError, archive_failed, failed};
+use crate::tools::backup::commands::snapshots::archive_at;
 use crate::tools::client::{Credentials, split_endpoints};
 
 /// Together with [`records::DELAY_MAX`], shorter than the 30 s between SIGTERM and SIGKILL in Kubernetes.
@@ -55,12 +56,14 @@ pub(super) fn args() -> [Arg; 2] {
     ]
 }
 
-pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), CommandError> {
+pub(super) async fn run(
+    &Invocation { place: location, args, keyring, job }: &Invocation<'_>,
+) -> Result<(), CommandError> {
     let credentials = credentials(args)?;
     let endpoints =
         endpoints(args, &credentials).await.map_err(io::Error::other).map_err(failed("connect"))?;
-    let archive = archive::at(location, args)?;
-    let owner = super::owner()?;
+    let archive = archive_at(location, keyring)?;
+    let owner = job.owner()?;
     let mut signals = Signals {
         terminate: signal(SignalKind::terminate()).map_err(failed("start"))?,
         interrupt: signal(SignalKind::interrupt()).map_err(failed("start"))?,
@@ -79,8 +82,8 @@ pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), Co
     let interval: &Duration = args.get_one("interval").expect("it has a default");
     let archiver = Archiver::new(clocks.now(), interval.as_millis() as i64, Box::new(random));
     let archiver = RefCell::new(archiver);
-    let faults = Faults::default();
-    let records = Records::new(&archive, location, owner.as_deref());
+    let faults = Faults::new(job.report_file.is_some());
+    let records = Records::new(&archive, location, owner, &job.lineage);
     let mut recorded = pin!(records.complete().fuse());
     let mut driver = Driver {
         faults: &faults,
@@ -97,7 +100,7 @@ pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), Co
     let result = tokio::select! {
         () = driver.run(&archiver, clocks, &mut signals) => Ok(()),
         () = status::serve(listener, &archiver, &faults, clocks) => Ok(()),
-        Err(error) = &mut recorded => Err(archive::failed("use", location)(error)),
+        Err(error) = &mut recorded => Err(archive_failed("use", location)(error)),
     };
     if owner.is_some() && !recorded.is_terminated() {
         records.retry_now();

@@ -8,8 +8,9 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::cli::snapshot::resume::record_lineage;
+use crate::cli::snapshot::terminal::Terminal;
 use crate::tools::backup::archive::{Archive, ArchiveError};
+use crate::tools::backup::commands::lineage::record_lineage;
 use crate::tools::backup::location::Location;
 
 /// The longest time by which the records delay a connection or the exit.
@@ -22,6 +23,7 @@ pub(super) struct Records<'a> {
     archive: &'a Archive,
     location: &'a Location,
     owner: Option<&'a str>,
+    lineage: &'a str,
     retry: Notify,
 }
 
@@ -30,8 +32,9 @@ impl<'a> Records<'a> {
         archive: &'a Archive,
         location: &'a Location,
         owner: Option<&'a str>,
+        lineage: &'a str,
     ) -> Self {
-        Self { archive, location, owner, retry: Notify::new() }
+        Self { archive, location, owner, lineage, retry: Notify::new() }
     }
 
     /// Creates the archive with its owner, unless both exist.
@@ -57,7 +60,7 @@ impl<'a> Records<'a> {
             }
         }
         let mut pause = RETRY;
-        while record_lineage(self.location, self.owner).await {
+        while record_lineage(&Terminal, self.location, self.owner, self.lineage).await {
             self.pause(pause).await;
             pause = (pause * 2).min(LINEAGE_RETRY_MAX);
         }

@@ -13,12 +13,12 @@ use tokio::time::{sleep, timeout};
 use super::leases::Leases;
 use super::records::Records;
 use super::status::Faults;
-use crate::cli::snapshot::error::{archive_fault, location_fault};
 use crate::logic::mvcc::stored::Numbers;
 use crate::tools::backup::archive::{
     ArchiveError, Changes, Ends, Opening, Reason, Snapshot, time_text, users_version,
 };
 use crate::tools::backup::archiver::{Check, Event, Failure, PAUSE_MS_MAX, Part};
+use crate::tools::backup::commands::error::{archive_fault, location_fault};
 use crate::tools::backup::location::LocalFile;
 use crate::tools::client::{CALL_TIMEOUT, Credentials, Member, TransferEvent, Watch};
 

@@ -11,21 +11,27 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::Clocks;
-use crate::cli::snapshot::error::archive_fault;
-use crate::cli::snapshot::report;
 use crate::telemetry::TEXT_FORMAT;
 use crate::tools::backup::archive::{ArchiveError, Range};
 use crate::tools::backup::archiver::{Archiver, Counters, Moment, Part, Status};
+use crate::tools::backup::commands::error::archive_fault;
 
 const RANGES_MAX: usize = 20;
 
 /// The kind of the last failure of each part. The archiver itself keeps only the text of a problem.
-#[derive(Default)]
-pub(super) struct Faults(RefCell<BTreeMap<Part, Fault>>);
+pub(super) struct Faults {
+    last: RefCell<BTreeMap<Part, Fault>>,
+    /// Whether `/status` shows the kind. Only a caller that wants a report gets it.
+    is_reported: bool,
+}
 
 impl Faults {
+    pub(super) fn new(is_reported: bool) -> Self {
+        Self { last: RefCell::default(), is_reported }
+    }
+
     pub(super) fn record(&self, part: Part, fault: Fault) {
-        self.0.borrow_mut().insert(part, fault);
+        self.last.borrow_mut().insert(part, fault);
     }
 
     /// Records a failure to use the archive, and returns the problem with its remedy.
@@ -44,7 +50,7 @@ impl Faults {
         Some(match status.failing_part()? {
             Part::Cluster => Fault::UnreachableMember,
             Part::Defects => Fault::Defects,
-            part => self.0.borrow().get(&part).copied().unwrap_or(Fault::Other),
+            part => self.last.borrow().get(&part).copied().unwrap_or(Fault::Other),
         })
     }
 }
@@ -73,7 +79,7 @@ fn respond(path: &str, status: &Status, faults: &Faults, now: Moment) -> Respons
                 "problem": status.problem(),
                 "defects": status.counters().defects,
             });
-            if let Some(fault) = faults.current(status).filter(|_| report::file().is_some()) {
+            if let Some(fault) = faults.current(status).filter(|_| faults.is_reported) {
                 page["fault"] = json!(fault);
             }
             (StatusCode::OK, "application/json", page.to_string())

@@ -72,6 +72,11 @@ impl LocalFile {
         Ok(Self::named(file, name))
     }
 
+    /// Returns the directory that has the files of [`LocalFile::unnamed`].
+    pub(crate) fn scratch_directory() -> PathBuf {
+        std::env::temp_dir()
+    }
+
     /// Returns the path that opens this file.
     pub(crate) fn path(&self) -> &Path {
         &self.path

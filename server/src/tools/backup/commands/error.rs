@@ -3,7 +3,9 @@
 //! A command fails with a [`CommandError`], which keeps its cause as a type. The cause gives the [`Fault`] of the
 //! report. Only then the error becomes the released [`SnapshotError`], which has the text for people.
 
+use std::fmt::Display;
 use std::io::{self, ErrorKind};
+use std::path::PathBuf;
 
 use quorate_proto::jobs::Fault;
 
@@ -13,7 +15,7 @@ use crate::storage::backup::ImageError;
 use crate::tools::backup::BackupRestoreError;
 use crate::tools::backup::archive::ArchiveError;
 use crate::tools::backup::encryption::DecryptError;
-use crate::tools::backup::location::{LocationError, StoreRefusal};
+use crate::tools::backup::location::{LocalFile, Location, LocationError, StoreRefusal};
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +46,7 @@ pub enum SnapshotError {
 
 /// Why a command failed, with the causes that [`SnapshotError`] has only as text.
 #[derive(Debug)]
-pub(in crate::cli) enum CommandError {
+pub(crate) enum CommandError {
     /// The released variant keeps the cause.
     Released(SnapshotError),
     /// The file of the snapshot that the command names cannot be opened.
@@ -71,6 +73,11 @@ pub(in crate::cli) enum CommandError {
     Defects {
         findings: Vec<String>,
         error: Box<Self>,
+    },
+    /// The data directory has a member that a Job must neither accept nor replace.
+    Occupied {
+        data_dir: PathBuf,
+        reason: String,
     },
     /// `resume` needs a person's choice.
     Doubt {
@@ -113,7 +120,7 @@ impl From<CommandError> for SnapshotError {
             CommandError::Snapshot(error) => Self::Location(error),
             CommandError::Key { source, reason } => cannot(format!("use {source}"), reason),
             CommandError::Decrypt { place, error: DecryptError::Io(error) } => {
-                let directory = std::env::temp_dir();
+                let directory = LocalFile::scratch_directory();
                 let action = format!("decrypt {place} into TMPDIR ({})", directory.display());
                 Self::Io { action, error }
             }
@@ -121,6 +128,13 @@ impl From<CommandError> for SnapshotError {
                 cannot(format!("decrypt {place}"), error.to_string())
             }
             CommandError::Archive { action, error } => cannot(action, error.to_string()),
+            CommandError::Occupied { data_dir, reason } => {
+                let data_dir = data_dir.display();
+                let reason = format!(
+                    "{data_dir} already has the data of a member, and {reason}; if that data is not needed, delete its PVC"
+                );
+                cannot("restore".to_owned(), reason)
+            }
             CommandError::Doubt { target, reason } => {
                 cannot(format!("tell the newest state in {target}"), reason)
             }
@@ -133,7 +147,7 @@ impl From<CommandError> for SnapshotError {
 }
 
 impl CommandError {
-    pub(super) fn fault(&self) -> Fault {
+    pub(crate) fn fault(&self) -> Fault {
         match self {
             Self::Released(SnapshotError::Endpoint { .. }) => Fault::UnreachableMember,
             Self::Open { error, .. }
@@ -156,12 +170,15 @@ impl CommandError {
             Self::Defects { .. } => Fault::Defects,
             Self::Doubt { .. } => Fault::Doubt,
             Self::During { error, .. } => error.fault(),
-            Self::Released(_) | Self::Open { .. } | Self::Decrypt { .. } => Fault::Other,
+            Self::Released(_)
+            | Self::Open { .. }
+            | Self::Decrypt { .. }
+            | Self::Occupied { .. } => Fault::Other,
         }
     }
 
     /// Turns an error of `verify` into [`CommandError::Defects`], if it proves that the snapshot is corrupt.
-    pub(super) fn or_defects(self) -> Self {
+    pub(crate) fn or_defects(self) -> Self {
         match self {
             Self::Released(
                 SnapshotError::Image(ImageError::Damaged { .. } | ImageError::OtherDigest { .. })
@@ -175,23 +192,22 @@ impl CommandError {
     }
 }
 
-pub(super) fn archive_fault(error: &ArchiveError) -> Fault {
+pub(crate) fn archive_fault(error: &ArchiveError) -> Fault {
     match error.cause() {
         ArchiveError::Location(error) => location_fault(error),
-
         ArchiveError::Encryption(_) | ArchiveError::Key { .. } => Fault::WrongKey,
         _ => Fault::Other,
     }
 }
 
-pub(super) fn location_fault(error: &LocationError) -> Fault {
+pub(crate) fn location_fault(error: &LocationError) -> Fault {
     match error {
         LocationError::Refused { refusal: StoreRefusal::NoBucket, .. } => Fault::MissingTarget,
         LocationError::Refused {
             refusal: StoreRefusal::Denied | StoreRefusal::Offline, ..
         } => Fault::Denied,
         LocationError::File { path, error, .. } => {
-            let is_scratch = *path == std::env::temp_dir();
+            let is_scratch = *path == LocalFile::scratch_directory();
             match error.kind() {
                 ErrorKind::ReadOnlyFilesystem if is_scratch => Fault::ReadOnlyScratch,
                 ErrorKind::PermissionDenied if !is_scratch => Fault::Denied,
@@ -203,7 +219,30 @@ pub(super) fn location_fault(error: &LocationError) -> Fault {
 }
 
 /// Returns the error for a failed step that needs no type of its own.
-pub(super) fn failed(action: &str) -> impl FnOnce(io::Error) -> CommandError + use<> {
+pub(crate) fn failed(action: &str) -> impl FnOnce(io::Error) -> CommandError + use<> {
     let action = action.to_owned();
     move |error| SnapshotError::Io { action, error }.into()
+}
+
+/// Returns the error for a restore that its flags or variables rule out.
+pub(crate) fn restore_refused(reason: String) -> CommandError {
+    failed("restore")(io::Error::other(reason))
+}
+
+pub(crate) fn archive_failed<T: Display>(
+    action: &str,
+    archive: &T,
+) -> impl FnOnce(ArchiveError) -> CommandError + use<T> {
+    let action = format!("{action} the archive {archive}");
+    move |error| CommandError::Archive { action, error }
+}
+
+pub(crate) fn listing_failed(target: &Location) -> impl FnOnce(ArchiveError) -> CommandError {
+    let action = format!("list the backups in {target}");
+    |error| CommandError::Archive { action, error }
+}
+
+pub(super) fn cannot_open(place: &Location) -> impl FnOnce(io::Error) -> CommandError + use<> {
+    let place = place.to_string();
+    move |error| CommandError::Open { place, error }
 }

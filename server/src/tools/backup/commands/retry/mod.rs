@@ -20,50 +20,66 @@ mod save;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-pub(super) use self::restore::{Content, Created, RestoreAttempt};
+pub(super) use self::restore::Content;
+pub(crate) use self::restore::{Created, RestoreAttempt, RestoreJob};
 pub(super) use self::save::{EarlierSave, PendingBase, SaveAttempt};
-use super::{report, say};
+use super::Host;
 use crate::member::runtime::RecoverError;
 use crate::storage::backup::DIGEST_BYTES;
 use crate::storage::data_dir::DataDirError;
 
-/// The name of the file in which a container leaves its result for Kubernetes.
-const TERMINATION_MESSAGE: &str = "termination-log";
 /// Twice the default grace period of a pod. A data directory that stays locked for longer has a running member.
 const DATA_DIR_WAIT_MAX: Duration = Duration::from_secs(60);
 const LOCK_POLL: Duration = Duration::from_millis(50);
 
-/// Returns whether this process runs in a Job, which asks for its report as the container's termination message.
+/// The signs by which a command knows that it runs in a Job. The default is a command of a person or a script.
 ///
-/// The Jobs of released operators do that too, so their specs need no change. A script that only wants a report is no Job.
-pub(super) fn is_job() -> bool {
-    report::file().is_some_and(|file| is_termination_message(&file))
+/// The Jobs of released operators have only these signs, so each rule must keep working without another variable.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct JobSigns {
+    /// Whether the report goes to the container's termination message. A script that only wants a report is no Job.
+    pub(crate) reports_to_kubernetes: bool,
+    /// Whether `--result` names the termination message.
+    pub(crate) has_result_for_kubernetes: bool,
 }
 
-pub(super) fn is_termination_message(file: &Path) -> bool {
-    file.ends_with(TERMINATION_MESSAGE)
+impl JobSigns {
+    /// Returns whether the command runs in any Job, of the operator or of a user.
+    pub(crate) fn is_job(self) -> bool {
+        self.reports_to_kubernetes
+    }
+
+    /// Returns whether the command runs in a backup Job of the operator, which never uses a snapshot's name twice.
+    ///
+    /// The report takes the file of `--result`, so only the operator has a reason to name that file twice: its Jobs may
+    /// run an older image, which writes no report. A shell in an archiver's pod inherits only the report's variable.
+    fn is_backup_job_of_operator(self) -> bool {
+        self.reports_to_kubernetes && self.has_result_for_kubernetes
+    }
 }
 
 /// Runs `work`, which locks a data directory. In a Job, waits for an earlier attempt that still holds the lock.
-pub(super) fn when_unlocked<T>(
+pub(crate) async fn when_unlocked<T>(
+    host: &dyn Host,
     is_job: bool,
     work: impl FnMut() -> Result<T, RecoverError>,
 ) -> Result<T, RecoverError> {
-    repeat_while_locked(if is_job { DATA_DIR_WAIT_MAX } else { Duration::ZERO }, work)
+    repeat_while_locked(host, if is_job { DATA_DIR_WAIT_MAX } else { Duration::ZERO }, work).await
 }
 
-fn repeat_while_locked<T>(
+async fn repeat_while_locked<T>(
+    host: &dyn Host,
     wait_max: Duration,
     mut work: impl FnMut() -> Result<T, RecoverError>,
 ) -> Result<T, RecoverError> {
-    let deadline = Instant::now() + wait_max;
+    let deadline = host.now() + wait_max;
     let mut is_announced = false;
     loop {
         let path = match work() {
             Err(RecoverError::DataDir(DataDirError::Locked { path, .. }))
-                if Instant::now() < deadline =>
+                if host.now() < deadline =>
             {
                 path
             }
@@ -71,14 +87,14 @@ fn repeat_while_locked<T>(
         };
         if !is_announced {
             // An unwritable stdout fails the last lines anyway.
-            let _ = say(&format!(
+            let _ = host.say(&format!(
                 "Waiting up to {} s for the lock of {}, which an earlier attempt may hold",
                 wait_max.as_secs(),
                 path.display()
             ));
             is_announced = true;
         }
-        std::thread::sleep(LOCK_POLL);
+        host.sleep(LOCK_POLL).await;
     }
 }
 

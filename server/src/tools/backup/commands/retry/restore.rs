@@ -28,25 +28,21 @@
 //! - **Attempts take turns.** The lock of the data directory covers only the writing. With that lock alone, a second
 //!   `resume` could record a higher start revision in the target while the first one completes a member below it.
 
-use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
-use clap::ArgMatches;
 use serde::{Deserialize, Serialize};
 
-use super::{DATA_DIR_WAIT_MAX, is_job, repeat_while_locked};
-use crate::cli::config_of_stopped_member;
-use crate::cli::snapshot::{CommandError, archive, failed, warn};
+use super::{DATA_DIR_WAIT_MAX, repeat_while_locked};
 use crate::member::runtime::{RecoverError, Setup};
 use crate::storage::backup::DIGEST_BYTES;
 use crate::storage::data_dir::{DataDir, Identity, MadeWith, read_whole, write_whole};
 use crate::storage::fs::SharedFs;
-use crate::storage::os_fs::OsFs;
 use crate::storage::wal::{Position, Wal};
 use crate::tools::backup::archive::{Archive, Point, TimelineId};
-use crate::tools::backup::{RestoreTerms, Restored, last_entry, restored_revision};
+use crate::tools::backup::commands::Host;
+use crate::tools::backup::commands::error::CommandError;
+use crate::tools::backup::{RestoreTerms, last_entry, restored_revision};
 
 const DIRECTORY_SUFFIX: &str = ".job";
 const RECORD_FILE: &str = "task.json";
@@ -57,7 +53,7 @@ const RESTORED_END: Position = Position { index: 1, term: 1 };
 
 /// The data that a restore reads.
 #[derive(Serialize, Deserialize, Debug, PartialEq)]
-pub(in crate::cli::snapshot) enum Content {
+pub(crate) enum Content {
     /// An empty start.
     Nothing,
     /// The SHA-256 of a plain snapshot.
@@ -67,7 +63,7 @@ pub(in crate::cli::snapshot) enum Content {
 }
 
 impl Content {
-    pub(in crate::cli::snapshot) fn of_point(point: &Point<'_>) -> Self {
+    pub(crate) fn of_point(point: &Point<'_>) -> Self {
         let timeline = point.timeline.to_string();
         Self::Point { cluster: point.cluster(), revision: point.revision, timeline }
     }
@@ -75,16 +71,10 @@ impl Content {
 
 /// The member that a restore has left in the data directory.
 #[derive(Clone, Copy)]
-pub(in crate::cli::snapshot) struct Created {
-    pub(in crate::cli::snapshot) revision: i64,
+pub(crate) struct Created {
+    pub(crate) revision: i64,
     /// `None` if an earlier attempt has written the rows.
-    pub(in crate::cli::snapshot) rows: Option<u64>,
-}
-
-impl From<Restored> for Created {
-    fn from(Restored { revision, rows }: Restored) -> Self {
-        Self { revision, rows: Some(rows) }
-    }
+    pub(crate) rows: Option<u64>,
 }
 
 /// Everything that determines the data of a restored member.
@@ -121,12 +111,27 @@ struct Earlier {
 
 /// One run of `restore` or `resume`. The default is a run outside a Job, which records nothing and accepts no member.
 #[derive(Default)]
-pub(in crate::cli::snapshot) struct RestoreAttempt {
+pub(crate) struct RestoreAttempt {
     job: Option<Job>,
     earlier: Option<Earlier>,
 }
 
+/// The command of a restore Job, as far as an attempt needs it before it has chosen a backup.
+pub(crate) struct RestoreJob<'a> {
+    pub(crate) data_dir: &'a Path,
+    pub(crate) wal_dir: Option<&'a Path>,
+    /// Whether the new cluster has only this member.
+    pub(crate) is_lone: bool,
+    /// The subcommand, and its flags that choose a state of an archive, as they were typed.
+    pub(crate) choice: Vec<String>,
+    /// Whether a person has chosen the backup of `resume`.
+    pub(crate) is_chosen: bool,
+}
+
+/// The directory that the attempts of a Job share, while this attempt has its turn.
 struct Job {
+    fs: SharedFs,
+    data_dir: PathBuf,
     record: PathBuf,
     /// As [`Task::choice`].
     choice: Vec<String>,
@@ -137,45 +142,38 @@ struct Job {
 
 impl RestoreAttempt {
     /// Waits for an earlier attempt, and looks for its member. Fails if the data directory has any other member.
-    pub(in crate::cli::snapshot) fn begin(
-        command: &str,
-        args: &ArgMatches,
-    ) -> Result<Self, CommandError> {
-        // A snapshot without a digest cannot be compared with the snapshot of an earlier attempt.
-        let lacks_digest = matches!(args.try_get_one::<bool>("skip-hash-check"), Ok(Some(true)));
-        if !is_job() || lacks_digest {
-            return Ok(Self::default());
-        }
-        let config = config_of_stopped_member(args)?;
-        let (data_dir, wal_dir) = (&config.member.data_dir, config.member.wal_dir.as_deref());
-        let is_lone = config.cluster.members.len() == 1;
+    pub(crate) async fn begin(host: &dyn Host, job: RestoreJob<'_>) -> Result<Self, CommandError> {
+        let RestoreJob { data_dir, wal_dir, is_lone, choice, is_chosen } = job;
         let Some(directory) = directory_beside(data_dir).filter(|_| is_lone) else {
             return Ok(Self::default());
         };
-        let fs: SharedFs = Arc::new(OsFs);
+        let fs = host.disk();
         if let Err(error) = fs.create_dir_all(&directory) {
             // The data directory may be the root of a volume, in a container whose other files are read-only.
             let directory = directory.display();
-            warn(&format!("a retry will refuse this restore: cannot create {directory}: {error}"));
+            host.warn(&format!(
+                "a retry will refuse this restore: cannot create {directory}: {error}"
+            ));
             return Ok(Self::default());
         }
         let lock = || Ok(DataDir::lock_directory(&fs, &directory)?);
         let job = Job {
-            _lock: repeat_while_locked(ATTEMPT_WAIT_MAX, lock)?,
+            _lock: repeat_while_locked(host, ATTEMPT_WAIT_MAX, lock).await?,
+            fs: fs.clone(),
+            data_dir: data_dir.to_owned(),
             record: directory.join(RECORD_FILE),
-            choice: std::iter::once(command.to_owned())
-                .chain(archive::target_flags(args))
-                .collect(),
-            is_chosen: matches!(args.try_get_one::<String>("choose"), Ok(Some(_))),
+            choice,
+            is_chosen,
         };
 
         let identity = DataDir::identity_at(&fs, data_dir, wal_dir).map_err(RecoverError::from)?;
         let Some(identity) = identity else {
             // An attempt with an older image holds only the lock of the data directory.
-            repeat_while_locked(DATA_DIR_WAIT_MAX, || Ok(DataDir::check_unlocked(&fs, data_dir)?))?;
+            let check = || Ok(DataDir::check_unlocked(&fs, data_dir)?);
+            repeat_while_locked(host, DATA_DIR_WAIT_MAX, check).await?;
             return Ok(Self { job: Some(job), earlier: None });
         };
-        let earlier = find_earlier(&fs, &job.record, identity, data_dir, wal_dir)?;
+        let earlier = find_earlier(host, &job.record, identity, data_dir, wal_dir).await?;
         if earlier.task.choice != job.choice {
             return Err(earlier.differs(data_dir));
         }
@@ -183,22 +181,19 @@ impl RestoreAttempt {
     }
 
     /// Returns the revision of the member that an earlier attempt has completed.
-    pub(in crate::cli::snapshot) fn earlier_revision(&self) -> Option<i64> {
+    pub(crate) fn earlier_revision(&self) -> Option<i64> {
         self.earlier.as_ref().map(|earlier| earlier.revision)
     }
 
     /// Returns the lowest revision that the earlier attempt would have given its member.
-    pub(in crate::cli::snapshot) fn earlier_min_revision(&self) -> Option<i64> {
+    pub(crate) fn earlier_min_revision(&self) -> Option<i64> {
         self.earlier.as_ref().map(|earlier| earlier.task.min_revision)
     }
 
     /// Returns the revision and the timeline that an earlier attempt with the same flags has restored from this archive.
     ///
     /// The archive of a running cluster grows between two attempts, so "the newest state" means the first attempt's.
-    pub(in crate::cli::snapshot) fn earlier_point(
-        &self,
-        archive: &Archive,
-    ) -> Option<(i64, TimelineId)> {
+    pub(crate) fn earlier_point(&self, archive: &Archive) -> Option<(i64, TimelineId)> {
         let task = &self.earlier.as_ref()?.task;
         match &task.content {
             Content::Point { revision, timeline, .. } if task.source == archive.to_string() => {
@@ -211,7 +206,7 @@ impl RestoreAttempt {
     /// Returns [`Self::earlier_point`] if a person has chosen this cluster of the archive for both attempts of `resume`.
     ///
     /// A choice after an automatic attempt means the state that the person sees now, which may be newer.
-    pub(in crate::cli::snapshot) fn earlier_chosen_point(
+    pub(crate) fn earlier_chosen_point(
         &self,
         archive: &Archive,
         chosen: u64,
@@ -225,14 +220,18 @@ impl RestoreAttempt {
 
     /// Returns the member of an earlier attempt with the same task. If there is no member, records the task and returns
     /// `None`. The caller must then restore with this very `setup`, because the record has its incarnation.
-    pub(in crate::cli::snapshot) fn accept_or_record(
+    pub(crate) fn accept_or_record(
         &self,
         setup: &Setup,
         source: String,
         content: Content,
         terms: RestoreTerms,
     ) -> Result<Option<Created>, CommandError> {
-        let Some(job) = &self.job else { return Ok(None) };
+        let Some(job) = &self.job else {
+            assert!(self.earlier.is_none(), "only a Job looks for an earlier member");
+            return Ok(None);
+        };
+        assert_eq!(setup.data_dir, job.data_dir, "the lock and the record belong to this member");
         let RestoreTerms { bump_revision, min_revision, refuses_auth } = terms;
         let task = Task {
             source,
@@ -245,10 +244,9 @@ impl RestoreAttempt {
             min_revision,
             refuses_auth,
         };
-        let fs: SharedFs = Arc::new(OsFs);
         match &self.earlier {
             Some(earlier) if earlier.task == task => {
-                finish_creation(&fs, setup, &earlier.identity)?;
+                finish_creation(&job.fs, setup, &earlier.identity)?;
                 Ok(Some(Created { revision: earlier.revision, rows: None }))
             }
             Some(earlier) => Err(earlier.differs(&setup.data_dir)),
@@ -256,18 +254,15 @@ impl RestoreAttempt {
                 let record =
                     Record { incarnation: setup.incarnation, task, is_chosen: job.is_chosen };
                 let json = serde_json::to_vec(&record).expect("a task has only texts and numbers");
-                write_whole(&fs, &job.record, &json).map_err(RecoverError::from)?;
+                write_whole(&job.fs, &job.record, &json).map_err(RecoverError::from)?;
                 Ok(None)
             }
         }
     }
 
     /// Returns the error for a member that this Job must neither accept nor replace.
-    pub(in crate::cli::snapshot) fn refusal(data_dir: &Path, reason: &str) -> CommandError {
-        failed("restore")(io::Error::other(format!(
-            "{} already has the data of a member, and {reason}; if that data is not needed, delete its PVC",
-            data_dir.display()
-        )))
+    pub(crate) fn refusal(data_dir: &Path, reason: &str) -> CommandError {
+        CommandError::Occupied { data_dir: data_dir.to_owned(), reason: reason.to_owned() }
     }
 }
 
@@ -294,13 +289,14 @@ fn directory_beside(data_dir: &Path) -> Option<PathBuf> {
 }
 
 /// Proves that the member with this identity is the unused result of the recorded task.
-fn find_earlier(
-    fs: &SharedFs,
+async fn find_earlier(
+    host: &dyn Host,
     record: &Path,
     identity: Identity,
     data_dir: &Path,
     wal_dir: Option<&Path>,
 ) -> Result<Earlier, CommandError> {
+    let fs = &host.disk();
     let record = read_whole(fs, record).map_err(RecoverError::from)?;
     let record = record
         .and_then(|json| serde_json::from_slice::<Record>(&json).ok())
@@ -311,7 +307,7 @@ fn find_earlier(
     };
     // A corrupt WAL is an error here, because its unreadable part may have entries.
     let (cluster_id, end) =
-        repeat_while_locked(DATA_DIR_WAIT_MAX, || last_entry(fs, data_dir, wal_dir))?;
+        repeat_while_locked(host, DATA_DIR_WAIT_MAX, || last_entry(fs, data_dir, wal_dir)).await?;
     let is_unused =
         end == RESTORED_END && cluster_id == task.cluster_id && identity.survivor.is_none();
     if !is_unused {

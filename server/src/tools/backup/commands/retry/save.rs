@@ -20,7 +20,7 @@
 //! - **The snapshot belongs to this Job.** The operator ends each file name with a part of a UID, and gives no two backups
 //!   the same name. The manifest or the attempt's record must also name this owner, and have the digest of the stored bytes.
 //!   Any other Job may use its name twice, and must not pass an old snapshot off as new. The form of the name does not
-//!   tell the two apart, because a date such as `20260103` looks like a part of a UID. So the Job must also have the mark
+//!   tell the two apart, because a date such as `20260103` looks like a part of a UID. So the Job must also have the signs
 //!   of the operator's backup Jobs: both `--result` and the report name the termination message.
 //! - **The retry claims nothing new.** It stores only what the earlier attempt was about to store, so the target looks as
 //!   if that attempt had been slow. In particular, the order note covers only what was listed before the snapshot began.
@@ -33,9 +33,11 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{is_job, is_termination_message};
-use crate::cli::snapshot::{CommandError, cannot_open, failed, fetch_stored, warn};
+use super::JobSigns;
 use crate::tools::backup::archive::{BaseName, End, Link, Seen};
+use crate::tools::backup::commands::Host;
+use crate::tools::backup::commands::error::{CommandError, cannot_open, failed};
+use crate::tools::backup::commands::snapshots::fetch_stored;
 use crate::tools::backup::hex;
 use crate::tools::backup::location::{
     Folder, LocalFile, Location, Manifest, Provenance, digest_of,
@@ -50,10 +52,10 @@ const ID_DIGITS: usize = 8;
 const DIGEST_DIGITS: usize = 16;
 
 /// The objects that make a snapshot a base of an archive.
-pub(in crate::cli::snapshot) struct PendingBase {
-    pub(in crate::cli::snapshot) name: BaseName,
-    pub(in crate::cli::snapshot) link: Link,
-    pub(in crate::cli::snapshot) seen: Seen,
+pub(crate) struct PendingBase {
+    pub(crate) name: BaseName,
+    pub(crate) link: Link,
+    pub(crate) seen: Seen,
 }
 
 /// The content of an attempt's record.
@@ -100,19 +102,20 @@ struct Facts {
 }
 
 /// The snapshot of an earlier attempt.
-pub(in crate::cli::snapshot) struct EarlierSave {
-    pub(in crate::cli::snapshot) stored: LocalFile,
-    pub(in crate::cli::snapshot) may_be_stale: bool,
-    pub(in crate::cli::snapshot) provenance: Provenance,
+pub(crate) struct EarlierSave {
+    pub(crate) stored: LocalFile,
+    pub(crate) may_be_stale: bool,
+    pub(crate) provenance: Provenance,
     /// The text of the manifest, if the target lacks it.
-    pub(in crate::cli::snapshot) missing_manifest: Option<String>,
-    pub(in crate::cli::snapshot) base: Option<PendingBase>,
+    pub(crate) missing_manifest: Option<String>,
+    pub(crate) base: Option<PendingBase>,
     /// Whether the attempt has come to its end, where it deletes its record.
-    pub(in crate::cli::snapshot) has_ended: bool,
+    pub(crate) has_ended: bool,
 }
 
 /// One run of a Job on a snapshot that the operator has named.
-pub(in crate::cli::snapshot) struct SaveAttempt<'a> {
+pub(crate) struct SaveAttempt<'a> {
+    host: &'a dyn Host,
     place: &'a Location,
     folder: Folder,
     name: String,
@@ -122,34 +125,41 @@ pub(in crate::cli::snapshot) struct SaveAttempt<'a> {
 
 impl<'a> SaveAttempt<'a> {
     /// Returns `None` outside a backup Job of the operator, and for a name that may have been used before.
-    ///
-    /// `result` is the file of `--result`. The report takes that file, so only the operator has a reason to name it twice:
-    /// its Jobs may run an older image, which writes no report. A shell in an archiver's pod inherits only the variable.
-    pub(in crate::cli::snapshot) fn of(place: &'a Location, result: Option<&Path>) -> Option<Self> {
-        Self::of_deletion(place).filter(|_| result.is_some_and(is_termination_message))
+    pub(crate) fn of(host: &'a dyn Host, place: &'a Location, signs: JobSigns) -> Option<Self> {
+        Self::of_deletion(host, place, signs).filter(|_| signs.is_backup_job_of_operator())
     }
 
     /// Returns the attempts at a snapshot that a Job has deleted, so that their leftovers can be removed too.
-    pub(in crate::cli::snapshot) fn of_deletion(place: &'a Location) -> Option<Self> {
-        let (folder, name) = place.split().filter(|_| is_job())?;
+    pub(crate) fn of_deletion(
+        host: &'a dyn Host,
+        place: &'a Location,
+        signs: JobSigns,
+    ) -> Option<Self> {
+        let (folder, name) = place.split().filter(|_| signs.is_job())?;
         let (_, uid) = name.strip_suffix(".db")?.rsplit_once('-')?;
         if !is_id(uid) {
             return None;
         }
-        Some(Self { place, folder: Folder::open_target(&folder).ok()?, name, records: Vec::new() })
+        let folder = Folder::open_target(&folder).ok()?;
+        Some(Self { host, place, folder, name, records: Vec::new() })
     }
 
     /// Records what is still to do once the file `part` has become the snapshot. Returns whether the record is stored.
     ///
     /// A failure only warns, because the snapshot is worth saving even if no retry could accept it.
-    pub(in crate::cli::snapshot) async fn record(
+    pub(crate) async fn record(
         &mut self,
         part: &Path,
         manifest: &Manifest,
         base: Option<&PendingBase>,
     ) -> bool {
+        // A retry accepts only a snapshot with an owner, and takes the marks from the manifest alone.
+        assert!(manifest.provenance.owner.is_some(), "only the snapshot of an owner is repeatable");
+        assert!(!manifest.is_lossy, "a salvage is not repeatable");
+        let is_consistent = |base: &PendingBase| base.name.may_be_stale == manifest.may_be_stale;
+        assert!(base.is_none_or(is_consistent), "the link and the manifest agree on the quorum");
         let Err(error) = self.try_record(part, manifest, base).await else { return true };
-        warn(&format!("a retry may refuse the snapshot of this attempt: {error}"));
+        self.host.warn(&format!("a retry may refuse the snapshot of this attempt: {error}"));
         false
     }
 
@@ -173,7 +183,7 @@ impl<'a> SaveAttempt<'a> {
     }
 
     /// Returns the snapshot under this name, if an attempt has saved it for this owner and with this use of a key.
-    pub(in crate::cli::snapshot) async fn find_earlier(
+    pub(crate) async fn find_earlier(
         &mut self,
         owner: &str,
         is_encrypted: bool,
@@ -182,7 +192,7 @@ impl<'a> SaveAttempt<'a> {
         if !matches!(self.folder.size(&self.name).await, Ok(Some(_))) {
             return Ok(None);
         }
-        let stored = fetch_stored(self.place).await?;
+        let stored = fetch_stored(self.host, self.place).await?;
         let digest = hex(&digest_of(stored.path()).map_err(cannot_open(self.place))?);
 
         // The earlier attempt may still run. It stores the manifest before it deletes the record, so reading in the
@@ -202,6 +212,7 @@ impl<'a> SaveAttempt<'a> {
                 && facts.encryption.is_some() == is_encrypted
         };
         let Some(facts) = manifest.or(recorded).filter(is_own) else { return Ok(None) };
+        assert!(missing_manifest.is_none() || !has_ended, "only a record has a missing manifest");
         self.records.extend((!has_ended).then_some(record_name));
         Ok(Some(EarlierSave {
             stored,
@@ -214,10 +225,7 @@ impl<'a> SaveAttempt<'a> {
     }
 
     /// Stores [`EarlierSave::missing_manifest`] in a bucket.
-    pub(in crate::cli::snapshot) async fn put_manifest(
-        &self,
-        text: String,
-    ) -> Result<(), CommandError> {
+    pub(crate) async fn put_manifest(&self, text: String) -> Result<(), CommandError> {
         Ok(put_once(&self.folder, &self.manifest_name(), text.into()).await?)
     }
 
@@ -225,7 +233,7 @@ impl<'a> SaveAttempt<'a> {
     ///
     /// An attempt that could store neither its record nor its manifest deletes its snapshot again. If the cluster is idle,
     /// the record of another attempt has the same digest, and so makes that snapshot look acceptable.
-    pub(in crate::cli::snapshot) async fn check_stored(&self) -> Result<(), CommandError> {
+    pub(crate) async fn check_stored(&self) -> Result<(), CommandError> {
         if self.folder.size(&self.name).await?.is_some() {
             return Ok(());
         }
@@ -236,7 +244,7 @@ impl<'a> SaveAttempt<'a> {
     /// Deletes the records of all attempts, and the partial copies that they have left in a directory.
     ///
     /// Call this only once the snapshot is complete or deleted. A leftover only takes space, so errors do not matter.
-    pub(in crate::cli::snapshot) async fn remove_leftovers(self) {
+    pub(crate) async fn remove_leftovers(self) {
         let is_leftover = |file: &String| {
             let rest = file.strip_prefix(&self.name).and_then(|rest| rest.strip_prefix('.'));
             rest.is_some_and(|rest| {
@@ -246,9 +254,11 @@ impl<'a> SaveAttempt<'a> {
         let listed = self.folder.entries().await.unwrap_or_default().files;
         let mut names: Vec<String> =
             listed.into_iter().map(|file| file.name).filter(is_leftover).collect();
-        names.extend(self.records);
+        names.extend(self.records.iter().cloned());
         names.sort();
         names.dedup();
+        assert!(!names.contains(&self.name), "the snapshot is no leftover");
+        assert!(!names.contains(&self.manifest_name()), "the manifest is no leftover");
         if !names.is_empty() {
             let _ = self.folder.delete(names).await;
         }
@@ -261,6 +271,7 @@ impl<'a> SaveAttempt<'a> {
     }
 
     fn record_name(&self, digest: &str) -> String {
+        assert!(digest.len() > DIGEST_DIGITS, "the caller has computed a whole digest");
         format!("{}.{digest:.DIGEST_DIGITS$}{RECORD_SUFFIX}", self.name)
     }
 

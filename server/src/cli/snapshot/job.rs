@@ -1,0 +1,113 @@
+//! Reads what the operator tells a Job: the variables of [`quorate_proto::jobs`], and the file of `--result`.
+//!
+//! No released operator says "this is a Job" in so many words, so three rules infer that from the names of files. They
+//! differ on purpose, because each must work with the Jobs of the oldest operator that needs it:
+//!
+//! | fact | rule | effect |
+//! |---|---|---|
+//! | [`JobSigns::reports_to_kubernetes`] | The report's file has the name `termination-log`. | A command waits for an earlier attempt, and accepts its work. |
+//! | [`JobSigns::has_result_for_kubernetes`] | The file of `--result` has that name. | `last-entry` waits. `save` accepts a snapshot only with both signs. |
+//! | [`JobSettings::is_readable_by_all`] | Its variable is `true`, or is unset while `--result` is exactly [`RESULT_FILE`]. | All users may read a snapshot. |
+
+use std::env::var_os;
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use clap::ArgMatches;
+use quorate_proto::jobs::{
+    ACCEPT_LINKED_VARIABLE, BUMP_VARIABLE, CHECKS_TARGET_VARIABLE, LINEAGE_VARIABLE,
+    OWNER_VARIABLE, READABLE_BY_ALL_VARIABLE, REFUSE_AUTH_VARIABLE, REFUSES_KEY_VARIABLE,
+    REPLACES_VARIABLE, REPORT_VARIABLE, RESULT_FILE,
+};
+
+use crate::tools::backup::commands::error::{CommandError, failed, restore_refused};
+use crate::tools::backup::commands::lineage::Successor;
+use crate::tools::backup::commands::retry::JobSigns;
+use crate::tools::backup::survey::is_owner;
+
+/// The name of the file in which a container leaves its result for Kubernetes.
+const TERMINATION_MESSAGE: &str = "termination-log";
+
+/// The settings of a Job. Outside a Job, each has its default.
+pub(super) struct JobSettings {
+    /// The file for the report, if the caller wants a report.
+    pub(super) report_file: Option<PathBuf>,
+    pub(super) result_file: Option<PathBuf>,
+    pub(super) signs: JobSigns,
+    /// The operator of release 0.2 sets no variable for this, but only its Jobs have [`RESULT_FILE`] as `--result`.
+    pub(super) is_readable_by_all: bool,
+    pub(super) accepts_linked: bool,
+    pub(super) hashes_bump: bool,
+    pub(super) refuses_auth: bool,
+    pub(super) checks_target: bool,
+    /// Empty without its variable.
+    pub(super) lineage: String,
+    /// Only the commands that need one of these two values check it.
+    owner: Option<OsString>,
+    replaces: Option<OsString>,
+}
+
+impl JobSettings {
+    /// `args` are those of a subcommand, which need not have the flag `--result`.
+    pub(super) fn read(args: &ArgMatches) -> Self {
+        let report_file =
+            var_os(REPORT_VARIABLE).filter(|file| !file.is_empty()).map(PathBuf::from);
+        let result = args.try_get_raw("result").ok().flatten().and_then(|mut values| values.next());
+        let is_message = |file: &Path| file.ends_with(TERMINATION_MESSAGE);
+        let signs = JobSigns {
+            reports_to_kubernetes: report_file.as_deref().is_some_and(is_message),
+            has_result_for_kubernetes: result.map(Path::new).is_some_and(is_message),
+        };
+        let is_readable_by_all = match var_os(READABLE_BY_ALL_VARIABLE) {
+            Some(value) => value == "true",
+            None => result.is_some_and(|file| file == RESULT_FILE),
+        };
+        Self {
+            report_file,
+            result_file: result.map(PathBuf::from),
+            signs,
+            is_readable_by_all,
+            accepts_linked: is_true(ACCEPT_LINKED_VARIABLE),
+            hashes_bump: is_true(BUMP_VARIABLE),
+            refuses_auth: is_true(REFUSE_AUTH_VARIABLE),
+            checks_target: is_true(CHECKS_TARGET_VARIABLE),
+            lineage: var_os(LINEAGE_VARIABLE).unwrap_or_default().to_string_lossy().into_owned(),
+            owner: var_os(OWNER_VARIABLE).filter(|owner| !owner.is_empty()),
+            replaces: var_os(REPLACES_VARIABLE),
+        }
+    }
+
+    /// Returns `NAMESPACE/NAME` of the cluster, if the operator has named it.
+    pub(super) fn owner(&self) -> Result<Option<&str>, CommandError> {
+        let Some(value) = &self.owner else { return Ok(None) };
+        let owner = value.to_str().filter(|text| is_owner(text)).ok_or_else(|| {
+            let reason = format!(
+                "{value:?} is not NAMESPACE/NAME in lower-case letters, digits, `-` and `.`"
+            );
+            failed(&format!("use {OWNER_VARIABLE}"))(io::Error::other(reason))
+        })?;
+        Ok(Some(owner))
+    }
+
+    /// Returns the cluster that the operator restores, or `None` if no operator has started this restore.
+    pub(super) fn successor(&self) -> Result<Option<Successor>, CommandError> {
+        let Some(owner) = self.owner()? else { return Ok(None) };
+        let replaces = self.replaces.as_ref().map(|value| {
+            let id = value.to_str().and_then(|text| u64::from_str_radix(text, 16).ok());
+            id.ok_or_else(|| {
+                restore_refused(format!("{REPLACES_VARIABLE} must be a cluster ID in hexadecimal"))
+            })
+        });
+        Ok(Some(Successor { owner: owner.to_owned(), replaces: replaces.transpose()? }))
+    }
+}
+
+/// Returns whether a key in the environment is a mistake. `ctl` asks that too, so it is no part of [`JobSettings`].
+pub(super) fn refuses_key() -> bool {
+    is_true(REFUSES_KEY_VARIABLE)
+}
+
+fn is_true(variable: &str) -> bool {
+    var_os(variable).is_some_and(|value| value == "true")
+}

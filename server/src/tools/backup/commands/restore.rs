@@ -1,0 +1,212 @@
+//! Creates the data directory of a member from a snapshot, or from a state of an archive.
+//!
+//! The caller begins a [`RestoreAttempt`] first. Each way to create a member asks that attempt whether an earlier
+//! attempt has already done the same work.
+
+use std::path::Path;
+
+use quorate_proto::jobs::Report;
+
+use super::Host;
+use super::error::{CommandError, archive_failed, cannot_open};
+use super::lineage::{Restore, Successor};
+use super::retry::{self, Content, Created, RestoreAttempt};
+use super::snapshots::{fetch_marked, open, warn_if_stale};
+use crate::member::runtime::Setup;
+use crate::tools::backup::archive::{Archive, ArchiveError, Point, Target, TimelineId};
+use crate::tools::backup::encryption::Keyring;
+use crate::tools::backup::location::{LocalFile, Location};
+use crate::tools::backup::resume::SourcePoint;
+use crate::tools::backup::{RestoreTerms, Restored, restore_nothing, restore_on};
+
+/// The reason why a snapshot takes none of these flags, with the remedy.
+pub(crate) const ONE_MOMENT: &str = "a snapshot holds one moment only, so --to-time, --to-revision and --timeline need an \
+                          archive; leave them out to restore the snapshot as it was saved";
+
+/// The kind of a backup, and the state to take from it.
+#[derive(Clone, Copy)]
+pub(crate) enum RestoreSource<'a> {
+    Snapshot { keyring: &'a Keyring, checks_digest: bool },
+    Archive { archive: &'a Archive, target: Target<'a>, timeline: Option<TimelineId> },
+}
+
+/// What to restore.
+pub(crate) struct RestoreRequest<'a> {
+    /// The location of the snapshot or the archive.
+    pub(crate) place: &'a Location,
+    pub(crate) source: RestoreSource<'a>,
+    pub(crate) terms: RestoreTerms,
+    /// Present if the operator has started this restore.
+    pub(crate) successor: Option<Successor>,
+    /// The line for a shell that starts the restored member.
+    pub(crate) start_command: &'a str,
+}
+
+/// Creates a member, or accepts the member of an earlier attempt.
+///
+/// `find_setup` may have to wait for the other members of the new cluster. So it runs only once an archive has shown
+/// that it has the requested state.
+pub(crate) async fn restore(
+    host: &dyn Host,
+    request: &RestoreRequest<'_>,
+    attempt: &RestoreAttempt,
+    find_setup: impl AsyncFnOnce() -> Result<Setup, CommandError>,
+    report: &mut Report,
+) -> Result<Created, CommandError> {
+    let RestoreRequest { place, source, terms, start_command, .. } = *request;
+    let state = match source {
+        RestoreSource::Snapshot { keyring, checks_digest } => {
+            FoundState::Snapshot { keyring, checks_digest }
+        }
+        RestoreSource::Archive { archive, target, timeline } => {
+            let point = find_point(archive, target, timeline, attempt).await?;
+            FoundState::Point(archive, Box::new(point))
+        }
+    };
+    let setup = find_setup().await?;
+    let data_dir = setup.data_dir.clone();
+    let cluster = setup.cluster_id;
+
+    let member = NewMember { host, setup, terms, attempt };
+    let created = match &state {
+        FoundState::Snapshot { keyring, checks_digest } => {
+            member.restore_snapshot(place, keyring, *checks_digest).await?
+        }
+        FoundState::Point(archive, point) => member.restore_point(archive, point).await?,
+    };
+    say_restored(host, created, &data_dir, start_command)?;
+
+    let mut source_point = None;
+    if let FoundState::Point(_, point) = &state {
+        let Point { revision, timeline, .. } = **point;
+        host.say(&format!(
+            "Restore any other member with --to-revision {revision} --timeline {timeline}"
+        ))?;
+        source_point = Some(SourcePoint { cluster: point.cluster(), revision });
+    }
+    if let Some(successor) = &request.successor {
+        let done =
+            Restore { place, point: source_point, cluster, start_revision: created.revision };
+        successor.record(host, &done, report).await;
+    }
+    Ok(created)
+}
+
+/// A [`RestoreSource`] whose archive has the requested state.
+enum FoundState<'a> {
+    Snapshot { keyring: &'a Keyring, checks_digest: bool },
+    Point(&'a Archive, Box<Point<'a>>),
+}
+
+/// Returns the requested state of an archive, or the state that an earlier attempt has restored for the same request.
+async fn find_point<'a>(
+    archive: &'a Archive,
+    target: Target<'_>,
+    timeline: Option<TimelineId>,
+    attempt: &RestoreAttempt,
+) -> Result<Point<'a>, CommandError> {
+    let (target, timeline) = match attempt.earlier_point(archive) {
+        Some((revision, timeline)) => (Target::Revision(revision), Some(timeline)),
+        None => (target, timeline),
+    };
+    let point = match Point::find(archive, target, timeline).await {
+        // In a bucket, only the name suggests that the user has given a snapshot.
+        Err(ArchiveError::Absent(name)) if name.ends_with(".db") => {
+            Err(ArchiveError::Refused(format!("{name} is not an archive; {ONE_MOMENT}")))
+        }
+        found => found,
+    };
+    point.map_err(archive_failed("restore from", archive))
+}
+
+/// The member that a restore creates. Each method creates it, or accepts the member of an earlier attempt.
+pub(crate) struct NewMember<'a> {
+    pub(crate) host: &'a dyn Host,
+    pub(crate) setup: Setup,
+    pub(crate) terms: RestoreTerms,
+    pub(crate) attempt: &'a RestoreAttempt,
+}
+
+impl NewMember<'_> {
+    /// Restores a snapshot that a person has named, and warns if it was saved without a quorum.
+    pub(crate) async fn restore_snapshot(
+        self,
+        place: &Location,
+        keyring: &Keyring,
+        checks_digest: bool,
+    ) -> Result<Created, CommandError> {
+        let (file, marks) = fetch_marked(self.host, place, keyring).await?;
+        warn_if_stale(self.host, place, marks);
+        self.restore_file(&file, place, checks_digest)
+    }
+
+    /// `file` has the plaintext of the snapshot at `place`.
+    pub(super) fn restore_file(
+        self,
+        file: &LocalFile,
+        place: &Location,
+        checks_digest: bool,
+    ) -> Result<Created, CommandError> {
+        let Self { host, setup, terms, attempt } = self;
+        let image = open(file.path(), place)?;
+        let content =
+            Content::Snapshot(retry::final_digest(file.path()).map_err(cannot_open(place))?);
+        if let Some(created) =
+            attempt.accept_or_record(&setup, place.to_string(), content, terms)?
+        {
+            return Ok(created);
+        }
+        let mut progress = host.progress("Restored");
+        let show = |bytes| progress(bytes, image.bytes());
+        Ok(newly_created(restore_on(&setup, &image, terms, checks_digest, show)?, terms))
+    }
+
+    pub(super) async fn restore_point(
+        self,
+        archive: &Archive,
+        point: &Point<'_>,
+    ) -> Result<Created, CommandError> {
+        let Self { host, setup, terms, attempt } = self;
+        point.notes.iter().try_for_each(|note| host.say(note))?;
+        let content = Content::of_point(point);
+        if let Some(created) =
+            attempt.accept_or_record(&setup, archive.to_string(), content, terms)?
+        {
+            return Ok(created);
+        }
+        let restored = point.restore(setup, terms, host.replay_report()).await;
+        Ok(newly_created(restored.map_err(archive_failed("restore from", archive))?, terms))
+    }
+
+    /// Creates the member without keys, because `target` has no backup.
+    pub(super) fn restore_nothing(self, target: &Location) -> Result<Created, CommandError> {
+        let Self { setup, terms, attempt, .. } = self;
+        match attempt.accept_or_record(&setup, target.to_string(), Content::Nothing, terms)? {
+            Some(created) => Ok(created),
+            None => Ok(newly_created(restore_nothing(&setup, terms)?, terms)),
+        }
+    }
+}
+
+fn newly_created(Restored { revision, rows }: Restored, terms: RestoreTerms) -> Created {
+    assert!(revision >= terms.min_revision, "clients must not see the revision go back");
+    Created { revision, rows: Some(rows) }
+}
+
+/// Shows the result of a restore, and the next step.
+pub(super) fn say_restored(
+    host: &dyn Host,
+    Created { revision, rows }: Created,
+    data_dir: &Path,
+    start_command: &str,
+) -> Result<(), CommandError> {
+    let data_dir = data_dir.display();
+    host.say(&match rows {
+        Some(rows) => format!("Restored revision {revision} ({rows} rows) to {data_dir}."),
+        None => format!("An earlier attempt has restored revision {revision} to {data_dir}."),
+    })?;
+    host.say(
+        "Start the member with this command. Add any flags that it still lacks, such as listen URLs or TLS:",
+    )?;
+    host.say(&format!("  {start_command}"))
+}
