@@ -11,7 +11,7 @@ use super::retry::{JobSigns, SaveAttempt};
 use crate::tools::backup::archive::{Archive, Expiry};
 use crate::tools::backup::location::{Location, LocationError};
 
-/// What to delete.
+/// The snapshot to delete.
 pub(crate) struct DeleteRequest<'a> {
     pub(crate) place: &'a Location,
     /// The archive of which the snapshot may be a base.

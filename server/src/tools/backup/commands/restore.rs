@@ -30,7 +30,7 @@ pub(crate) enum RestoreSource<'a> {
     Archive { archive: &'a Archive, target: Target<'a>, timeline: Option<TimelineId> },
 }
 
-/// What to restore.
+/// The backup to restore, and the settings of the restore.
 pub(crate) struct RestoreRequest<'a> {
     /// The location of the snapshot or the archive.
     pub(crate) place: &'a Location,

@@ -53,7 +53,7 @@ pub(crate) enum SaveSource<'a> {
 /// Finds the hashes of a bumped etcd in a snapshot.
 pub(crate) type BumpHasher = fn(&Image) -> Result<Option<BumpHashes>, CommandError>;
 
-/// What to save, and where and how to store it.
+/// The source of a snapshot, and where and how to store that snapshot.
 pub(crate) struct SaveRequest<'a> {
     pub(crate) source: SaveSource<'a>,
     pub(crate) place: &'a Location,
