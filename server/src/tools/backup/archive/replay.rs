@@ -44,7 +44,7 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    fn silent() -> Self {
+    pub(crate) fn silent() -> Self {
         let ignored = || -> Box<Progress> { Box::new(|_, _| {}) };
         let (skipped, noted) = (|_: &str| {}, |_: &str| {});
         Self { downloaded: ignored(), replayed: ignored(), written: ignored(), skipped, noted }

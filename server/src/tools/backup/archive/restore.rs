@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::error::ArchiveError;
@@ -44,7 +45,9 @@ impl Point<'_> {
             compact_finished: revision,
             size_bytes,
         };
-        let (sender, mut parts) = mpsc::channel(PARTS_AHEAD);
+        // The simulator has no runtime, and so no thread for the writer. It reads all rows before it writes the first.
+        let has_threads = Handle::try_current().is_ok();
+        let (sender, mut parts) = mpsc::channel(if has_threads { PARTS_AHEAD } else { count + 1 });
         let base = Arc::clone(&plan.base);
         let writing = blocking(move || {
             // Check again, because a member may have been created here during the first pass, which can take long.
@@ -62,7 +65,10 @@ impl Point<'_> {
             })
         });
         let reading = self.read_rows(&plan, sender, &mut *report.written);
-        let (read, written) = tokio::join!(reading, writing);
+        let (read, written) = match has_threads {
+            true => tokio::join!(reading, writing),
+            false => (reading.await, writing.await),
+        };
         read?;
         Ok(written?)
     }

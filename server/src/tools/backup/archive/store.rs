@@ -48,7 +48,7 @@ impl Archive {
             Location::File(path) => path.is_dir(),
             // Credentials that may read only one snapshot may get an error for this request. So any error means "no
             // archive" here, and the download of the snapshot reports a real failure.
-            Location::Object(_) => matches!(archive.folder.size(MARKER).await, Ok(Some(_))),
+            _ => matches!(archive.folder.size(MARKER).await, Ok(Some(_))),
         };
         is_archive.then_some(archive)
     }

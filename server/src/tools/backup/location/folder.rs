@@ -68,6 +68,8 @@ impl Folder {
             Location::Object(url) => Kind::Bucket(Bucket::open(url)?),
             #[cfg(not(feature = "object-storage"))]
             Location::Object(url) => return Err(LocationError::Unsupported(url.clone())),
+            #[cfg(feature = "simulation")]
+            Location::Memory(place) => Kind::Memory(place.folder()),
         };
         Ok(Self { location: location.clone(), kind })
     }
@@ -133,6 +135,8 @@ impl Folder {
             (Kind::Directory(directory), Location::File(path)) => directory.segments_with(path)?,
             #[cfg(feature = "object-storage")]
             (Kind::Bucket(bucket), Location::Object(url)) => bucket.segments_with(url)?,
+            #[cfg(feature = "simulation")]
+            (Kind::Memory(_), Location::Memory(place)) => return Some(place.path()),
             _ => return None,
         };
         let common = own.iter().zip(&other).take_while(|(own, other)| own == other).count();

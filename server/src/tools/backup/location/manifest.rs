@@ -170,6 +170,8 @@ impl Location {
         match self {
             Self::File(path) => read_beside(path),
             Self::Object(_) => timeout(MARK_WAIT_MAX, self.read_manifest()).await.ok().flatten(),
+            #[cfg(feature = "simulation")]
+            Self::Memory(_) => self.read_manifest().await,
         }
     }
 

@@ -28,6 +28,9 @@ use file::sync_folder;
 pub(crate) use folder::{Entries, FileEntry, Folder};
 pub(crate) use manifest::{Manifest, Marks, Provenance, digest_of};
 
+#[cfg(feature = "simulation")]
+use crate::tools::backup::simulation::MemoryPlace;
+
 /// Takes the bytes transferred so far, and the size of the snapshot.
 pub(crate) type Progress = dyn FnMut(u64, u64);
 
@@ -37,6 +40,8 @@ pub(crate) enum Location {
     File(PathBuf),
     /// An URL like `s3://bucket/name`.
     Object(String),
+    #[cfg(feature = "simulation")]
+    Memory(MemoryPlace),
 }
 
 /// Facts about a snapshot.
@@ -88,6 +93,8 @@ impl fmt::Display for Location {
         match self {
             Self::File(path) => write!(f, "{}", path.display()),
             Self::Object(url) => write!(f, "{url}"),
+            #[cfg(feature = "simulation")]
+            Self::Memory(place) => write!(f, "{place}"),
         }
     }
 }
@@ -126,6 +133,8 @@ impl Location {
                 let name = utf8_percent_encode(name, ESCAPED);
                 Self::Object(format!("{}/{name}", url.trim_end_matches('/')))
             }
+            #[cfg(feature = "simulation")]
+            Self::Memory(place) => place.join(name),
         }
     }
 
@@ -144,6 +153,8 @@ impl Location {
                 let name = percent_decode_str(name).decode_utf8().ok()?;
                 Some((Self::Object(folder.to_owned()), name.into_owned()))
             }
+            #[cfg(feature = "simulation")]
+            Self::Memory(place) => place.split(),
         }
     }
 
@@ -163,7 +174,7 @@ impl Location {
                 let url = url.escape_debug().to_string();
                 Err(LocationError::Object { action: "save to", url, reason: reason.to_owned() })
             }
-            Self::Object(_) => LocalFile::unnamed(),
+            _ => LocalFile::unnamed(),
         }
     }
 
@@ -183,6 +194,8 @@ impl Location {
             Self::Object(url) => {
                 object::put(url, part.path(), manifest, is_recorded, progress).await
             }
+            #[cfg(feature = "simulation")]
+            Self::Memory(place) => place.store(part.path(), manifest, is_recorded).await,
         }
     }
 
@@ -216,6 +229,8 @@ impl Location {
                 })
             }
             Self::Object(url) => object::delete(url).await,
+            #[cfg(feature = "simulation")]
+            Self::Memory(place) => place.delete().await,
         }
     }
 
@@ -228,6 +243,8 @@ impl Location {
                 object::get(url, file.path(), progress).await?;
                 Ok(file)
             }
+            #[cfg(feature = "simulation")]
+            Self::Memory(place) => place.fetch().await,
         }
     }
 }

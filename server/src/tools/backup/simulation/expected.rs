@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use super::cluster::{LASTING_LEASE, Period, State};
-use super::commands::Restored;
 use super::model::{Model, Object, Reach};
+use super::readers::Restored;
 use super::store::Condition;
 use crate::logic::mvcc::stored;
 use crate::tools::backup::archive::TimelineId;

@@ -85,10 +85,10 @@ const LOSABLE: [&str; 9] = [
 const LINK_END_BYTES: usize = 20;
 
 impl World<'_> {
-    pub(super) fn inject(&mut self) {
+    pub(super) fn inject(&mut self) -> Result<(), Violation> {
         let now_ms = self.now_ms();
         let mut rng = self.draws.faults.fork();
-        let Some(&fault) = rng.choice(&self.faults) else { return };
+        let Some(&fault) = rng.choice(&self.faults) else { return Ok(()) };
         let number = rng.usize(..self.machines.len());
         let until_ms = now_ms + rng.i64(0..40_000);
         let revision = self.shared.cluster.borrow().now().state.revision;
@@ -112,10 +112,13 @@ impl World<'_> {
             Fault::Rollback => self.roll_back(&mut rng),
             Fault::StaleMember => self.shared.cluster.borrow_mut().toggle_stale_member(),
             Fault::LostCluster => self.shared.cluster.borrow_mut().create_again(now_ms),
-            Fault::Resume => self.resume(),
+            Fault::Resume => self.resume()?,
             Fault::Drill => {
                 if self.drills.is_empty() || rng.u32(..3) == 0 {
-                    self.start_drill();
+                    match self.jobs.has_evictions && self.draws.pods.bool() {
+                        true => self.overtake_start()?,
+                        false => self.start_drill()?,
+                    }
                 }
                 if rng.u32(..3) > 0 {
                     self.save_drill();
@@ -136,6 +139,7 @@ impl World<'_> {
                 self.damage_any(fault, WITH_CONTENT[rng.usize(..WITH_CONTENT.len())]);
             }
         }
+        Ok(())
     }
 
     /// Ends all faults but the damage to objects.
@@ -149,6 +153,7 @@ impl World<'_> {
             machine.paused_until_ms = 0;
             machine.held_until_ms = 0;
         }
+        self.jobs.has_evictions = false;
         self.kill_jobs()
     }
 
@@ -204,6 +209,9 @@ impl World<'_> {
 
     pub(super) fn damage(&mut self, fault: Fault, name: &str) {
         (self.trace)(format_args!("{fault:?} of {name}"));
+        if fault != Fault::Hold {
+            self.shared.ledger.borrow_mut().hit.push(name.to_owned());
+        }
         if fault == Fault::Loss {
             let notes = &mut self.shared.ledger.borrow_mut().lost_notes;
             notes.extend(name.starts_with("notes/").then(|| name.to_owned()));

@@ -1,10 +1,10 @@
 //! Compares the commands with the expectations of the model. No check reads the text of an error.
 
-use super::commands::{self, Restored};
 use super::expected::leases_of;
 use super::jobs::is_scheduled;
 use super::model::{Model, Object, Reach};
 use super::process::poll;
+use super::readers::{self, Restored};
 use super::{Violation, World};
 use crate::tools::backup::archive::{
     ArchiveError, Range, Reader, Span, Target, TimelineId, time_text, verify,
@@ -91,7 +91,7 @@ impl World<'_> {
         target: Target<'_>,
         timeline: Option<TimelineId>,
     ) -> Result<Restored, ArchiveError> {
-        at_once(commands::restore(&self.reader(), target, timeline))
+        at_once(readers::restore(&self.reader(), target, timeline))
     }
 
     pub(super) fn check_state(&mut self, model: &Model<'_>, restored: &Restored) -> Checked {
@@ -163,9 +163,9 @@ impl World<'_> {
         // A timeline that has lost its object names no cluster, so a reader must assume that it belongs to this one.
         ends.retain(|end| end.cluster == cluster || end.is_orphan && end.writer.is_some());
         (self.trace)(format_args!("resuming cluster {cluster}"));
-        let automatic = at_once(commands::restore_cluster(&self.reader(), cluster, false));
+        let automatic = at_once(readers::restore_cluster(&self.reader(), cluster, false));
         self.check_newest(model, &ends, &automatic)?;
-        let chosen = at_once(commands::restore_cluster(&self.reader(), cluster, true));
+        let chosen = at_once(readers::restore_cluster(&self.reader(), cluster, true));
         let usable = model.ends_among(|it| {
             it.cluster == cluster && it.reading.has_quorum && model.is_restorable(it)
         });

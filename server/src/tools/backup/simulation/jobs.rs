@@ -1,28 +1,39 @@
 //! Runs commands beside the archivers: saves, deletions, merges and restores.
 
 use futures_util::future::LocalBoxFuture;
+use quorate_proto::jobs::Report;
 
-use super::commands::{self, Restored, Save};
+use super::cluster::BUMP;
+use super::disk::Disk;
 use super::faults::Fault;
-use super::invariants::{Retained, UNREFUSED, at_once, violation};
+use super::invariants::{Checked, Retained, UNREFUSED, at_once, violation};
 use super::model::Model;
+use super::pods::{Attempts, Pod, text_of};
 use super::process::poll;
-use super::store::{Memory, pause};
+use super::readers::{self, Restored};
+use super::restores::{Named, NamedRestoreJob};
+use super::saves::{JOB_OF_OPERATOR, Proofs, SaveJob};
+use super::store::{Memory, TARGET, pause};
 use super::{Violation, World};
 use crate::tools::backup::archive::{Archive, ArchiveError, Point, Reader, Target, merge};
+use crate::tools::backup::commands::delete::{DeleteRequest, delete};
+use crate::tools::backup::commands::error::{CommandError, SnapshotError, archive_failed};
 use crate::tools::backup::location::{Folder, LocationError};
 
+/// The operator ends the name of each snapshot with a part of a UID.
+const NAME_END: &str = "-0123abcd.db";
 const MERGE_AGE_MS: i64 = 20_000;
 
 enum Done {
-    Saved,
+    /// The job has checked each of its attempts.
+    Checked(Checked),
     Deleted(String),
     Merged,
     Restored(Restored),
 }
 
 struct Job {
-    task: LocalBoxFuture<'static, Result<Done, ArchiveError>>,
+    task: LocalBoxFuture<'static, Result<Done, CommandError>>,
     /// Whether only a failed request may end the job with an error.
     is_demanded: bool,
 }
@@ -30,6 +41,8 @@ struct Job {
 #[derive(Default)]
 pub(super) struct Jobs {
     running: Vec<Job>,
+    /// Whether saves, restores and starts run as Jobs whose pods are evicted.
+    pub(super) has_evictions: bool,
     /// The snapshots whose save has begun, and whose deletion has not. The oldest comes first.
     pub(super) saved: Vec<String>,
     /// The snapshots whose deletion has begun, but not succeeded.
@@ -48,13 +61,13 @@ impl Jobs {
 
 /// Returns the location of a snapshot. Later snapshots have higher names.
 pub(super) fn location(number: u64) -> String {
-    format!("../{number:03}.db")
+    format!("../{number:03}{NAME_END}")
 }
 
 /// Whether an object is a snapshot of the schedule.
 pub(super) fn is_scheduled(name: &str) -> bool {
     name.strip_prefix("../")
-        .and_then(|name| name.strip_suffix(".db"))
+        .and_then(|name| name.strip_suffix(NAME_END))
         .is_some_and(|name| name.parse::<u64>().is_ok())
 }
 
@@ -71,11 +84,13 @@ impl World<'_> {
         }
         let has_quorum = !self.faults.contains(&Fault::StaleMember) || rng.bool();
         match rng.u32(..10) {
-            _ if !self.has_archive && has_quorum => self.start_plain_save(),
-            _ if !self.has_archive => self.push_plain_save(Save::PlainWithoutQuorum),
+            _ if !self.has_archive => self.push_plain_save(has_quorum),
             0..4 => self.start_save(has_quorum),
             4..7 => self.start_retention(&mut rng),
             _ => self.start_merges(rng.u32(1..=2)),
+        }
+        if self.jobs.has_evictions && self.draws.pods.u32(..4) == 0 {
+            self.push_restore();
         }
     }
 
@@ -113,7 +128,7 @@ impl World<'_> {
     fn push(
         &mut self,
         is_demanded: bool,
-        task: impl Future<Output = Result<Done, ArchiveError>> + 'static,
+        task: impl Future<Output = Result<Done, CommandError>> + 'static,
     ) {
         self.jobs.running.push(Job { task: Box::pin(task), is_demanded });
     }
@@ -122,27 +137,81 @@ impl World<'_> {
         self.jobs.saves += 1;
         let location = location(self.jobs.saves);
         self.jobs.saved.push(location.clone());
-        self.push_save(location, if has_quorum { Save::Linked } else { Save::LinkedWithoutQuorum });
+        self.push_save(location, true, has_quorum);
     }
 
     /// Starts a save without `--archive`, unless a job runs. No retention deletes its snapshot.
     pub(super) fn start_plain_save(&mut self) {
         if self.jobs.running.is_empty() {
-            self.push_plain_save(Save::Plain);
+            self.push_plain_save(true);
         }
     }
 
-    fn push_plain_save(&mut self, way: Save) {
+    fn push_plain_save(&mut self, has_quorum: bool) {
         self.jobs.plain_saves += 1;
-        self.push_save(format!("../plain-{}.db", self.jobs.plain_saves), way);
+        self.push_save(format!("../plain-{}{NAME_END}", self.jobs.plain_saves), false, has_quorum);
     }
 
-    fn push_save(&mut self, location: String, way: Save) {
-        let shared = self.shared.clone();
-        let random = self.draws.steps.u32(..);
-        self.push(false, async move {
-            commands::save(&shared, &location, way, random).await.map(|()| Done::Saved)
+    fn push_save(&mut self, location: String, has_archive: bool, has_quorum: bool) {
+        // An attempt's record has the digest of the stored bytes in its name. Encryption makes these bytes random, so
+        // the same seed would give another event log.
+        let proofs = match (self.jobs.has_evictions, self.keyring.is_empty()) {
+            (true, true) if !has_archive || self.draws.pods.u32(..4) > 0 => Proofs::All,
+            (true, _) if has_archive => Proofs::Link,
+            _ => Proofs::None,
+        };
+        (self.trace)(format_args!("saving {location}, with the proofs {proofs:?}"));
+        let attempts = Attempts::draw(&mut self.draws.pods, proofs != Proofs::None);
+        let meets_strangers = self.draws.pods.u32(..4) == 0;
+        let job = SaveJob {
+            shared: self.shared.clone(),
+            keyring: self.keyring.clone(),
+            location,
+            has_archive,
+            has_quorum,
+            proofs,
+            failures: self.shared.store.failures.get(),
+        };
+        self.push_checked(async move {
+            let is_saved = attempts.run(&job, &job.shared).await?.is_some();
+            if is_saved && meets_strangers { job.check_strangers() } else { Ok(()) }
         });
+    }
+
+    /// Starts a restore of the newest state, of a revision or of a snapshot.
+    fn push_restore(&mut self) {
+        let shared = self.shared.clone();
+        let model = Model::of(&shared);
+        let rng = &mut self.draws.pods;
+        let named = match rng.u32(..4) {
+            0 | 1 if self.has_archive => Some(Named::Newest),
+            2 if self.has_archive => rng
+                .choice(&model.restorable)
+                .map(|&(timeline, id)| Named::Revision(model.state(id).revision, timeline)),
+            _ => rng
+                .choice(&model.files)
+                .map(|file| Named::Snapshot(file.path.clone(), file.last().revision)),
+        };
+        let Some(named) = named else { return };
+        (self.trace)(format_args!("restoring {named:?}"));
+        let attempts = Attempts::draw(rng, true);
+        let way = rng.u32(..);
+        let job = NamedRestoreJob {
+            shared: shared.clone(),
+            keyring: self.keyring.clone(),
+            volume: Disk::default(),
+            named,
+            bump_revision: if rng.bool() { BUMP } else { 0 },
+            hits: shared.ledger.borrow().hit.len(),
+        };
+        self.push_checked(async move {
+            let is_restored = attempts.run(&job, &job.shared).await?.is_some();
+            if is_restored { job.check_late_retry(way) } else { Ok(()) }
+        });
+    }
+
+    fn push_checked(&mut self, task: impl Future<Output = Checked> + 'static) {
+        self.push(false, async { Ok(Done::Checked(task.await)) });
     }
 
     /// Deletes the oldest snapshots at once, and sometimes others out of order. Repeats unfinished deletions.
@@ -173,7 +242,13 @@ impl World<'_> {
             let shared = shared.clone();
             let random = self.draws.steps.u32(..);
             self.push(model.demands_deletion(&location, &self.jobs.doomed), async move {
-                commands::delete(&shared, &location, random).await.map(|()| Done::Deleted(location))
+                let pod = Pod::new(&shared, Disk::default(), random);
+                let place = &pod.target.join(location.trim_start_matches(TARGET));
+                let request =
+                    DeleteRequest { place, archive: Some(&shared.archive), signs: JOB_OF_OPERATOR };
+                delete(&pod, &request, &mut Report::default())
+                    .await
+                    .map(|()| Done::Deleted(location))
             });
         }
     }
@@ -190,15 +265,18 @@ impl World<'_> {
         let is_unique = model.states_at(timeline, revision).iter().all(|state| state.id == id);
         let memory = Memory::new(&shared.store, true);
         let archive = Archive::in_folder(Folder::in_memory(memory.clone()), self.keyring.clone());
-        let mut task: LocalBoxFuture<'static, _> = Box::pin(async move {
+        let failed = archive_failed("restore from", &archive);
+        let restore = async move {
             let reader = at_once(Reader::list(&archive))?;
             memory.is_reliable.set(false);
             for _ in 0..20 {
                 pause().await;
             }
             let point = Point::find_in(&reader, Target::Revision(revision), Some(timeline)).await?;
-            commands::replay(&point).await.map(Done::Restored)
-        });
+            readers::replay(&point).await
+        };
+        let mut task: LocalBoxFuture<'static, _> =
+            Box::pin(async { restore.await.map(Done::Restored).map_err(failed) });
         if poll(&mut task).is_none() {
             self.push(is_unique && !model.hides_branch(timeline, revision), task);
         }
@@ -207,10 +285,10 @@ impl World<'_> {
     fn push_merge(&mut self) {
         let archive = self.shared.archive.clone();
         let has_marker = self.shared.store.objects.borrow().contains_key(super::MARKER);
-        self.push(
-            has_marker,
-            async move { merge(&archive, MERGE_AGE_MS).await.map(|_| Done::Merged) },
-        );
+        self.push(has_marker, async move {
+            let merged = merge(&archive, MERGE_AGE_MS).await;
+            merged.map(|_| Done::Merged).map_err(archive_failed("merge", &archive))
+        });
     }
 
     pub(super) fn advance_jobs(&mut self) -> Result<(), Violation> {
@@ -233,22 +311,31 @@ impl World<'_> {
 
     fn finish_job(
         &mut self,
-        result: Result<Done, ArchiveError>,
+        result: Result<Done, CommandError>,
         is_demanded: bool,
     ) -> Result<(), Violation> {
         match result {
             Ok(Done::Deleted(location)) => self.jobs.doomed.retain(|other| *other != location),
-            Ok(Done::Saved | Done::Merged) => {}
+            Ok(Done::Checked(checked)) => checked?,
+            Ok(Done::Merged) => {}
             Ok(Done::Restored(restored)) => {
                 self.check_state(&Model::of(&self.shared.clone()), &restored)?
             }
-            Err(ArchiveError::Location(error @ LocationError::Object { .. })) => {
+            Err(
+                CommandError::Archive {
+                    error: ArchiveError::Location(error @ LocationError::Object { .. }),
+                    ..
+                }
+                | CommandError::Released(SnapshotError::Location(
+                    error @ LocationError::Object { .. },
+                )),
+            ) => {
                 (self.trace)(format_args!("a request of a job has failed: {error}"));
             }
             Err(error) if is_demanded => {
-                violation(UNREFUSED, format!("a job has failed: {error}"))?
+                violation(UNREFUSED, format!("a job has failed: {}", text_of(error)))?
             }
-            Err(error) => (self.trace)(format_args!("a job has failed: {error}")),
+            Err(error) => (self.trace)(format_args!("a job has failed: {}", text_of(error))),
         }
         Ok(())
     }

@@ -1,15 +1,19 @@
 //! Simulates an archive from a seed: a model cluster, one or two archivers, saves, retention, merges and faults.
 //!
-//! The archiver, `resume` and all other commands are the real ones. They run as futures on a store in memory, and a
-//! seed decides which of them takes the next step. `simulate --archive` runs many seeds.
+//! The archiver and the [`commands`](super::commands) are the real ones. They run as futures on a store in memory, and
+//! a seed decides which of them takes the next step. `simulate --archive` runs many seeds.
 //!
 //! ```text
 //! cluster      the model, with rollbacks, losses, stale members, compactions and changes of users
 //! clocks       the true time, and the clock of each machine
 //! store        the objects, with the habits of real buckets
+//! disk         the volume of a restore
 //! released     the objects that releases wrote
 //! process      performs the actions of one archiver
-//! commands     takes the steps of a save, a deletion and a restore
+//! pods         kills, freezes and retries the attempts of a Job
+//! saves        runs `save`, and checks what its attempts report
+//! restores     does so for `restore` and `resume`
+//! readers      reads a state of a backup for a check
 //! jobs         runs commands beside the archivers
 //! faults       injects faults
 //! model        knows the true states in each object
@@ -22,15 +26,19 @@
 
 mod clocks;
 mod cluster;
-mod commands;
+mod disk;
 mod expected;
 mod faults;
 mod invariants;
 mod jobs;
 mod model;
+mod pods;
 mod process;
+mod readers;
 mod released;
+mod restores;
 mod revisions;
+mod saves;
 mod script;
 mod starts;
 mod store;
@@ -49,8 +57,8 @@ use self::process::{Process, Shared};
 use self::released::Release;
 pub use self::script::run_script;
 use self::starts::Drill;
-pub(crate) use self::store::Memory;
 use self::store::Store;
+pub(crate) use self::store::{Memory, MemoryPlace};
 use super::archive::Archive;
 use super::encryption::Keyring;
 use super::location::Folder;
@@ -117,6 +125,8 @@ struct Draws {
     /// The order of the product's steps, and each choice among its objects.
     steps: Rng,
     checks: Rng,
+    /// The evictions of Jobs, and the order of their attempts.
+    pods: Rng,
 }
 
 struct World<'a> {
@@ -167,9 +177,15 @@ impl<'a> World<'a> {
             archive: Rc::new(Archive::in_folder(Folder::in_memory(memory), keyring.clone())),
             store,
             ledger: Rc::default(),
+            unlogged: Rc::default(),
         };
         Self {
-            draws: Draws { faults: rng.fork(), steps: rng.fork(), checks: rng.fork() },
+            draws: Draws {
+                faults: rng.fork(),
+                steps: rng.fork(),
+                checks: rng.fork(),
+                pods: rng.fork(),
+            },
             trace,
             shared,
             keyring,
@@ -208,6 +224,7 @@ impl<'a> World<'a> {
             self.fork_timeline()?;
         }
         (self.trace)(format_args!("{} archivers, faults: {:?}", self.machines.len(), self.faults));
+        self.jobs.has_evictions = self.draws.pods.bool();
         self.play(TURNS, write_percent)?;
 
         // End the faults, and do what a schedule would do next.
@@ -251,6 +268,7 @@ impl<'a> World<'a> {
         let mut world = World::new(self.draws.faults.u64(..), trace);
         world.machines = vec![Machine::down()];
         world.has_archive = false;
+        world.jobs.has_evictions = world.draws.pods.bool();
         world.faults = PLAIN_FAULTS.into_iter().filter(|_| world.draws.faults.bool()).collect();
         (world.trace)(format_args!("no archive, faults: {:?}", world.faults));
         let write_percent = [0, 1, 5][world.draws.faults.usize(..3)];
@@ -261,7 +279,7 @@ impl<'a> World<'a> {
         for _ in 0..turns {
             self.turn(write_percent)?;
             match self.draws.faults.u32(..1000) {
-                0..16 => self.inject(),
+                0..16 => self.inject()?,
                 16..34 => self.start_job(),
                 34 => self.check_offers()?,
                 _ => {}
@@ -320,10 +338,16 @@ impl<'a> World<'a> {
         self.advance_jobs()
     }
 
-    /// Logs the objects that have appeared or vanished.
+    /// Logs the objects that have appeared or vanished, and between them the lines of the tasks.
     fn log_objects(&mut self) {
         let now_ms = self.now_ms();
-        for (sign, name) in &self.shared.store.journal.borrow()[self.logged..] {
+        let journal = self.shared.store.journal.borrow();
+        let mut lines = self.shared.unlogged.borrow_mut();
+        loop {
+            while let Some((_, line)) = lines.pop_front_if(|(tick, _)| *tick <= self.logged) {
+                (self.trace)(format_args!("{now_ms} {line}"));
+            }
+            let Some((sign, name)) = journal.get(self.logged) else { return };
             (self.trace)(format_args!("{now_ms} {sign} {name}"));
             self.logged += 1;
         }

@@ -10,8 +10,8 @@ use std::rc::Rc;
 use super::MARKER;
 use super::cluster::{Cluster, State, Users};
 use super::process::Shared;
-use super::store::{Condition, Stored};
-use crate::tools::backup::archive::{BaseName, Span, TimelineId};
+use super::store::{Condition, Stored, manifest_of};
+use crate::tools::backup::archive::{BaseName, Span, TimelineId, time_text};
 
 /// The snapshot with which a save or a connection of an archiver begins.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -64,13 +64,55 @@ impl Content {
     }
 }
 
+/// A snapshot that a member has sent to one attempt of a save.
+pub(super) struct Download {
+    /// The truth about the snapshot, if this attempt's manifest describes it.
+    pub(super) file: Rc<Content>,
+    /// The attempt's random number, which its link has in its name.
+    random: u32,
+    bytes: Vec<u8>,
+}
+
+impl Download {
+    pub(super) fn has(&self, bytes: &[u8]) -> bool {
+        self.bytes == bytes
+    }
+
+    pub(super) fn is_described_by(&self, manifest: &Stored) -> bool {
+        let text = String::from_utf8_lossy(&manifest.bytes);
+        let Reading { time_ms, has_quorum, .. } = self.file.reading;
+        text.contains(&time_text(time_ms)) && text.contains("without_quorum") != has_quorum
+    }
+
+    pub(super) fn is_linked_by(&self, path: &str) -> bool {
+        let Reading { time_ms, has_quorum, .. } = self.file.reading;
+        let is_own = |timeline: TimelineId| {
+            timeline == TimelineId::above(None, timeline.rank().cast_signed(), self.random)
+        };
+        timeline_of_link(path).is_some_and(is_own)
+            && path.starts_with(&format!("bases/{time_ms}-"))
+            && path.ends_with(".link") == has_quorum
+    }
+}
+
+fn timeline_of_link(path: &str) -> Option<TimelineId> {
+    let stem = path.strip_suffix(".link").or_else(|| path.strip_suffix(".stale"))?;
+    stem.strip_prefix("bases/")?.rsplit_once('-')?.1.parse().ok()
+}
+
 #[derive(Default)]
 pub(super) struct Ledger {
     timelines: BTreeMap<TimelineId, Reading>,
     writers: BTreeMap<u32, Reading>,
     contents: BTreeMap<String, Rc<Content>>,
-    /// The saved snapshots by their locations.
-    files: BTreeMap<String, Rc<Content>>,
+    /// The downloads of each save, by the location of its snapshot.
+    downloads: BTreeMap<String, Vec<Download>>,
+    /// The links before this position of the journal are in `contents`.
+    read_tick: usize,
+    /// The objects that a fault has removed or made unreadable.
+    pub(super) hit: Vec<String>,
+    /// The highest revision at which `resume` has started a cluster.
+    pub(super) start_revision: i64,
     /// The notes that a fault has removed.
     pub(super) lost_notes: Vec<String>,
     /// The position of the journal at which `resume` has started each cluster.
@@ -86,17 +128,37 @@ impl Ledger {
         self.writers.insert(writer, reading);
     }
 
-    pub(super) fn add_base(
+    pub(super) fn add_base(&mut self, cluster: &Cluster, name: &BaseName, reading: Reading) {
+        self.contents
+            .insert(name.path(), Rc::new(base(cluster, name.path(), name.timeline, reading)));
+    }
+
+    pub(super) fn add_download(
         &mut self,
         cluster: &Cluster,
-        name: &BaseName,
+        location: &str,
         reading: Reading,
-        snapshot: Option<String>,
+        random: u32,
     ) {
-        let content = Content { snapshot, ..base(cluster, name.path(), name.timeline, reading) };
-        let content = Rc::new(content);
-        self.files.extend(content.snapshot.clone().map(|location| (location, Rc::clone(&content))));
-        self.contents.insert(name.path(), content);
+        let timeline = TimelineId::above(None, reading.time_ms, random);
+        let snapshot = Some(location.to_owned());
+        let file = Content { snapshot, ..base(cluster, location.to_owned(), timeline, reading) };
+        let bytes = cluster.snapshot(reading.has_quorum);
+        let download = Download { file: Rc::new(file), random, bytes };
+        self.downloads.entry(location.to_owned()).or_default().push(download);
+    }
+
+    pub(super) fn downloads_of(&self, location: &str) -> &[Download] {
+        self.downloads.get(location).map_or(&[], Vec::as_slice)
+    }
+
+    /// Learns each link that was ever stored, because the copy of a snapshot outlives its link.
+    fn read_links(&mut self, cluster: &Cluster, journal: &[(char, String)]) {
+        for (_, path) in &journal[std::mem::replace(&mut self.read_tick, journal.len())..] {
+            if timeline_of_link(path).is_some() {
+                self.content(cluster, path);
+            }
+        }
     }
 
     /// Returns the truth about a chunk or a base, also if a merge or retention has stored it.
@@ -106,6 +168,9 @@ impl Ledger {
         }
         let content = match path.split_once('/')? {
             ("chunks", _) => self.chunk(cluster, path),
+            ("bases", _) if let Some(timeline) = timeline_of_link(path) => {
+                self.link(cluster, path, timeline)
+            }
             ("bases", _) => self.copy(cluster, path),
             _ => return None,
         };
@@ -135,6 +200,13 @@ impl Ledger {
         })
     }
 
+    fn link(&self, cluster: &Cluster, path: &str, timeline: TimelineId) -> Option<Content> {
+        let mut downloads = self.downloads.values().flatten();
+        let file = &downloads.find(|download| download.is_linked_by(path))?.file;
+        let snapshot = file.snapshot.clone();
+        Some(Content { snapshot, ..base(cluster, path.to_owned(), timeline, file.reading) })
+    }
+
     /// A copy has the name of its link, up to the timeline.
     fn copy(&self, cluster: &Cluster, path: &str) -> Option<Content> {
         let (stem, timeline) = path.strip_suffix(".db")?.rsplit_once('-')?;
@@ -157,10 +229,6 @@ fn base(cluster: &Cluster, path: String, timeline: TimelineId, reading: Reading)
         span: Span::default(),
         snapshot: None,
     }
-}
-
-pub(super) fn manifest_of(location: &str) -> String {
-    format!("{location}.json")
 }
 
 /// Whether a corrupt link of release 0.2 still looks valid, because it has no checksum and its location is intact. If
@@ -223,6 +291,7 @@ impl<'a> Model<'a> {
         let cluster = shared.cluster.borrow();
         let stored = shared.store.objects.borrow();
         let mut ledger = shared.ledger.borrow_mut();
+        ledger.read_links(&cluster, &shared.store.journal.borrow());
         let id_in =
             |path: &String| path.strip_prefix("timelines/")?.split('-').next()?.parse().ok();
         let named: BTreeSet<TimelineId> = stored.keys().filter_map(id_in).collect();
@@ -247,10 +316,13 @@ impl<'a> Model<'a> {
             }
         }
         objects.sort_by_key(|object| object.states[0].revision);
-        let files = ledger.files.iter().filter_map(|(location, content)| {
+        let files = ledger.downloads.iter().filter_map(|(location, downloads)| {
             let file = stored.get(location)?;
-            let tick = stored.get(&manifest_of(location))?.tick;
-            let content = Rc::clone(content);
+            let manifest = stored.get(&manifest_of(location))?;
+            let tick = manifest.tick;
+            // The manifest of release 0.2 has no time, but its save has only one attempt.
+            let described = downloads.iter().find(|download| download.is_described_by(manifest));
+            let content = Rc::clone(&described.unwrap_or(&downloads[0]).file);
             Some(Object {
                 content,
                 is_intact: is_intact(file),

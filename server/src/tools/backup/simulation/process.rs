@@ -1,6 +1,7 @@
 //! An archiver's process: performs the actions of the real state machine on the model cluster.
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
@@ -25,6 +26,14 @@ pub(super) struct Shared {
     pub(super) archive: Rc<Archive>,
     pub(super) store: Rc<Store>,
     pub(super) ledger: Rc<RefCell<Ledger>>,
+    /// The lines of tasks that the event log has not shown yet, each with its position in the journal.
+    pub(super) unlogged: Rc<RefCell<VecDeque<(usize, String)>>>,
+}
+
+impl Shared {
+    pub(super) fn log(&self, line: String) {
+        self.unlogged.borrow_mut().push_back((self.store.tick(), line));
+    }
 }
 
 pub(super) struct Process {
@@ -127,7 +136,7 @@ impl Process {
         match action {
             Action::Store(Upload::Timeline(name)) => ledger.add_timeline(name.id, reading),
             Action::Store(Upload::Chunk(_, name, _)) => ledger.add_writer(name.writer, reading),
-            Action::StoreBase(base) => ledger.add_base(&cluster, &base.name, reading, None),
+            Action::StoreBase(base) => ledger.add_base(&cluster, &base.name, reading),
             _ => {}
         }
     }

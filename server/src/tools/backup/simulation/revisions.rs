@@ -7,9 +7,9 @@ use bytes::Bytes;
 
 use super::World;
 use super::cluster::State;
-use super::commands::{self, Restored};
 use super::invariants::{Checked, OFFERED, RIGHT, UNREFUSED, at_once, violation};
 use super::model::{Model, Object};
+use super::readers::{self, Restored};
 use crate::logic::mvcc::stored;
 use crate::tools::backup::archive::{
     ArchiveError, Event, Excerpt, Filter, Listed, Reader, Span, Stretch, Target, TimelineId,
@@ -205,7 +205,7 @@ fn follow(
     let mut events = events.into_iter().peekable();
     for revision in oldest..=last {
         while let Some(event) = events.next_if(|event| event.revision <= revision) {
-            commands::apply(&mut keys, event);
+            readers::apply(&mut keys, event);
         }
         if model.cluster.content_of(revision, &keys).is_none() {
             violation(UNDONE, format!("revision {revision} never had {keys:?}"))?;

@@ -78,8 +78,8 @@ impl World<'_> {
             ["save"] => self.save_now(true)?,
             ["save-stale"] => self.save_now(false)?,
             ["save-plain"] => self.start_plain_save(),
-            ["resume"] => self.resume(),
-            ["drill"] => self.start_drill(),
+            ["resume"] => self.resume()?,
+            ["drill"] => self.start_drill()?,
             ["drill-save"] => self.save_drill(),
             ["delete", ..] => {
                 self.start_deletions(words[1..].iter().map(|it| location(number(it))).collect())
@@ -203,7 +203,7 @@ impl World<'_> {
     }
 
     fn expect_start(&mut self, revision: Option<i64>) -> Result<(), Violation> {
-        match (self.forecast(), revision) {
+        match (self.forecast()?, revision) {
             (Start::From(_, restored), Some(revision)) if restored.revision == revision => {}
             (Start::Refused(_), None) => {}
             (start, _) => {

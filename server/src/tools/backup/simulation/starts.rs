@@ -1,26 +1,37 @@
-//! Starts clusters from the target as `resume` does, and compares its choice with the model.
+//! Starts clusters from the target with `resume`, and compares its choice with the model.
 //!
 //! A *drill* is a second cluster of the same owner, which starts from the target while the original lives.
 
 use std::rc::Rc;
 
-use super::cluster::{BUMP, Cluster};
-use super::commands::{self, Restored};
+use quorate_proto::jobs::Report;
+use quorate_proto::targets::EMPTY_CHOICE;
+
+use super::cluster::Cluster;
+use super::disk::Disk;
 use super::expected::LAG_MS;
-use super::invariants::{Checked, NEWEST, UNREFUSED, at_once, violation};
-use super::model::{Model, Object, manifest_of};
-use super::store::{Memory, TARGET, file_of};
-use super::{OWNER, SAVER, World};
-use crate::tools::backup::archive::{BaseName, Snapshot, TimelineId};
+use super::invariants::{Checked, NEWEST, RIGHT, UNREFUSED, at_once, violation};
+use super::model::{Model, Object};
+use super::pods::{Attempts, JobSpec as _, Pod, text_of};
+use super::readers::{self, Restored};
+use super::restores::{Keys, ResumeJob, UNACCEPTED, backups};
+use super::saves::{SendingMember, Sent, plain_request};
+use super::store::{TARGET, manifest_of};
+use super::{OWNER, SAVER, Violation, World};
+use crate::tools::backup::commands::lineage::{Restore, Successor};
+use crate::tools::backup::commands::resume::dry_run;
+use crate::tools::backup::commands::save::save;
 use crate::tools::backup::location::Folder;
-use crate::tools::backup::resume::{NamedRestore, Search};
-use crate::tools::backup::survey::{Backup, record};
+use crate::tools::backup::resume::Search;
+use crate::tools::backup::survey::Backup;
 
 const RELIABLE: &str = "the requests of a check do not fail";
 /// The store's clock and an archiver's clock may differ by this much unnoticed.
 const MINUTE_MS: i64 = 60_000;
 /// The drills have this cluster ID and the next ones.
 const FIRST_DRILL_ID: u64 = 1000;
+/// The starts that never serve have cluster IDs above this one.
+const FIRST_CANCELLED_ID: u64 = 1_000_000;
 /// The location of a drill's snapshot begins like this.
 pub(super) const DRILLS: &str = "../drill-";
 
@@ -122,8 +133,10 @@ impl Model<'_> {
             manifest
                 .is_some_and(|manifest| String::from_utf8_lossy(&manifest.bytes).contains(OWNER))
         };
-        let mut snapshots =
+        // The record of a killed attempt is no reason for a doubt.
+        let of_snapshots =
             stored.keys().filter(|name| name.starts_with(TARGET) && name.contains(".db"));
+        let mut snapshots = of_snapshots.filter(|name| !name.ends_with(".attempt.json"));
         let is_described = snapshots.all(|name| !name.starts_with(DRILLS) && is_described(name));
         let owner = stored.iter().find(|(name, _)| name.starts_with("owners/"));
         let has_owner = owner.is_some() || self.objects.iter().all(|it| it.snapshot.is_some());
@@ -153,32 +166,35 @@ impl Model<'_> {
 }
 
 impl World<'_> {
-    /// Returns the target for a check. Its requests neither fail nor yield.
-    fn target(&self) -> Folder {
-        Folder::in_memory(Memory::new(&self.shared.store, true).of_target())
+    /// Returns the process of a check or of a person.
+    fn reliable_pod(&self) -> Pod {
+        Pod::reliable(&self.shared, Disk::default())
     }
 
-    /// Makes the dry run of `resume`. No archive grows during its pause, as after a loss.
-    pub(super) fn forecast(&self) -> Start {
-        let target = self.target();
-        let search =
-            at_once(Search::until_quiet(&target, OWNER, None, async || {})).expect(RELIABLE);
-        match search.newest(false) {
-            Ok(None) => Start::Empty,
-            Ok(Some(backup)) => {
-                match at_once(commands::restore_backup(&target, &self.reader(), backup, false)) {
-                    Ok(restored) => Start::From(Box::new(backup.clone()), restored),
-                    Err(error) => Start::Refused(error.to_string()),
-                }
+    /// Makes the dry run of `resume`, and reads its backup. No archive grows during its pause, as after a loss.
+    pub(super) fn forecast(&self) -> Result<Start, Violation> {
+        let pod = self.reliable_pod();
+        let mut report = Report::default();
+        let backup = match at_once(dry_run(&pod, backups(&pod, &self.keyring), None, &mut report)) {
+            Ok(Some(backup)) => backup,
+            Ok(None) => return Ok(Start::Empty),
+            Err(error) => return Ok(Start::Refused(text_of(error))),
+        };
+        match at_once(readers::restore_backup(&pod, &self.keyring, &backup, false)) {
+            Ok(restored) if report.keys == Some(restored.keys.len() as u64) => {
+                Ok(Start::From(Box::new(backup), restored))
             }
-            Err(question) => Start::Refused(format!("{question:?}")),
+            found => {
+                let text = format!("a dry run reports {report:?} for {found:?}");
+                Err(Violation { invariant: RIGHT, text })
+            }
         }
     }
 
     /// `resume` gives the last state that any backup shows, or waits for a person.
     pub(super) fn check_resume(&mut self, model: &Model<'_>) -> Checked {
         let mut backups = model.backups();
-        match self.forecast() {
+        match self.forecast()? {
             Start::Empty if backups.is_empty() => Ok(()),
             Start::Empty => {
                 violation(NEWEST, format!("the start is empty beside {}", backups[0].path))
@@ -216,62 +232,112 @@ impl World<'_> {
         self.drills.get(backup.cluster?.checked_sub(FIRST_DRILL_ID)? as usize)
     }
 
-    /// Loses the cluster, and starts its successor from the target. In a doubt, the simulated person chooses a backup
-    /// of the lost cluster.
-    pub(super) fn resume(&mut self) {
-        let target = self.target();
+    /// Returns the Job that starts a cluster from `source`, or without keys, and the state that it must restore.
+    fn resume_job(
+        &self,
+        cluster: u64,
+        source: Option<&Backup>,
+        is_chosen: bool,
+    ) -> (ResumeJob, Option<Restored>) {
+        let pod = self.reliable_pod();
+        let read =
+            |backup| at_once(readers::restore_backup(&pod, &self.keyring, backup, is_chosen)).ok();
+        let restored = source.and_then(read);
+        let keys = restored.as_ref().map(|restored| restored.keys.clone());
+        let job = ResumeJob {
+            keyring: self.keyring.clone(),
+            volume: Disk::default(),
+            cluster,
+            chosen: is_chosen.then(|| source.map_or_else(|| EMPTY_CHOICE.to_owned(), Backup::id)),
+            keys: if source.is_some() { keys } else { Some(Keys::new()) },
+            earlier_revision: self.shared.ledger.borrow().start_revision,
+        };
+        (job, restored)
+    }
+
+    /// Runs a Job to its end, while the time stands still. Returns the revision of its member.
+    fn run_resume(&mut self, job: &ResumeJob) -> Result<Option<i64>, Violation> {
+        (self.trace)(format_args!(
+            "cluster {} resumes, with the choice {:?}",
+            job.cluster, job.chosen
+        ));
+        let attempts = Attempts::draw(&mut self.draws.pods, self.jobs.has_evictions);
+        let failure_percent = self.shared.store.failure_percent.replace(0);
+        let created = at_once(attempts.run(job, &self.shared));
+        self.shared.store.failure_percent.set(failure_percent);
+        self.log_objects();
+        let Some(created) = created? else { return Ok(None) };
+        self.shared.ledger.borrow_mut().start_revision = created.revision;
+        Ok(Some(created.revision))
+    }
+
+    /// Loses the cluster, and starts its successor from the target. In a doubt, the simulated person lists the target,
+    /// and chooses a backup of the lost cluster.
+    pub(super) fn resume(&mut self) -> Checked {
+        let target = Folder::open_target(&self.reliable_pod().target).expect(RELIABLE);
         let search = at_once(Search::once(&target, OWNER)).expect(RELIABLE);
         let lost = self.shared.cluster.borrow().now().id;
         let is_own = |backup: &&Backup| backup.cluster == Some(lost);
         let automatic = search.newest(false).ok().flatten().filter(is_own);
         let Some(source) = automatic.or_else(|| search.lineage().own().into_iter().rfind(is_own))
         else {
-            return;
+            return Ok(());
         };
-        let restored =
-            at_once(commands::restore_backup(&target, &self.reader(), source, automatic.is_none()));
-        let Ok(restored) = restored else { return };
-        let stored = at_once(search.record_start(lost + 1, Some(source), BUMP)).expect(RELIABLE);
-        (self.trace)(format_args!("cluster {} starts from {}", stored.cluster, source.id()));
-        self.shared.ledger.borrow_mut().starts.insert(stored.cluster, self.shared.store.tick());
+        // A failed start would leave a record under an ID that the model gives to the next cluster.
+        let (job, Some(restored)) = self.resume_job(lost + 1, Some(source), automatic.is_none())
+        else {
+            return Ok(());
+        };
+        let revision = self.run_resume(&job)?.expect("the failure of this Job is a violation");
+        (self.trace)(format_args!("cluster {} starts from {}", job.cluster, source.id()));
+        self.shared.ledger.borrow_mut().starts.insert(job.cluster, self.shared.store.tick());
 
         let now_ms = self.now_ms();
         let mut cluster = self.shared.cluster.borrow_mut();
         let period =
             cluster.periods.iter().rfind(|period| period.id == lost && restored.is(&period.state));
         let state = Rc::clone(&period.expect("a restore equals the model").state);
-        cluster.restore(now_ms, state, restored.users, stored.cluster);
-        cluster.raise(now_ms, stored.start_revision);
+        cluster.restore(now_ms, state, restored.users, job.cluster);
+        cluster.raise(now_ms, revision);
+        Ok(())
     }
 
     /// Records that a restore in place has given the cluster its present ID.
     pub(super) fn record_replacement(&mut self, replaced: u64) {
-        let target = self.target();
-        let search = at_once(Search::once(&target, OWNER)).expect(RELIABLE);
+        let pod = self.reliable_pod();
         let cluster = self.shared.cluster.borrow();
-        let (stored, _) = search.record_of(&NamedRestore {
-            name: "elsewhere",
+        let restore = Restore {
+            place: &pod.target.join("elsewhere"),
             point: None,
             cluster: cluster.now().id,
             start_revision: cluster.now().state.revision,
-            replaces: Some(replaced),
-        });
-        at_once(record(&target, &stored)).expect(RELIABLE);
+        };
+        let successor = Successor { owner: OWNER.to_owned(), replaces: Some(replaced) };
+        at_once(successor.record(&pod, &restore, &mut Report::default()));
     }
 
-    /// Starts a drill, and deletes the previous one. A person passes each doubt.
-    pub(super) fn start_drill(&mut self) {
-        let target = self.target();
+    /// Returns the Job of a second cluster, and the cluster ID of its source. A person passes each doubt.
+    fn drill_job(&self, cluster: u64) -> (ResumeJob, Option<u64>) {
+        let target = Folder::open_target(&self.reliable_pod().target).expect(RELIABLE);
         let search = at_once(Search::once(&target, OWNER)).expect(RELIABLE);
-        let source =
-            search.newest(false).unwrap_or_else(|question| question.candidates.first().copied());
-        let id = FIRST_DRILL_ID + self.drills.len() as u64;
-        let stored = at_once(search.record_start(id, source, BUMP)).expect(RELIABLE);
-        (self.trace)(format_args!("drill {id} starts from {:?}", stored.source));
+        let newest = search.newest(false);
+        let is_chosen = newest.is_err();
+        let source = newest.unwrap_or_else(|question| question.candidates.first().copied());
+        let (mut job, _) = self.resume_job(cluster, source, is_chosen);
+        if job.keys.is_none() && !is_chosen {
+            (job, _) = self.resume_job(cluster, source, true);
+        }
+        (job, source.and_then(|backup| backup.cluster))
+    }
+
+    /// Starts a drill, and deletes the previous one. If the backup is unreadable, the previous drill goes on.
+    pub(super) fn start_drill(&mut self) -> Checked {
+        let (job, source_id) = self.drill_job(FIRST_DRILL_ID + self.drills.len() as u64);
+        let Some(revision) = self.run_resume(&job)? else { return Ok(()) };
 
         let started_ms = self.now_ms();
         let mut cluster = Cluster::new(started_ms);
-        cluster.raise(started_ms, stored.start_revision + 1);
+        cluster.raise(started_ms, revision + 1);
         let revisions =
             self.shared.cluster.borrow().periods.iter().map(|period| period.state.revision).max();
         self.drills.push(Drill {
@@ -279,28 +345,48 @@ impl World<'_> {
             started_ms,
             tick: self.shared.store.tick() - 1,
             original_id: self.shared.cluster.borrow().now().id,
-            source_id: source.and_then(|backup| backup.cluster),
+            source_id,
             original_revision: revisions.unwrap_or(0),
             saved_ms: None,
         });
+        Ok(())
+    }
+
+    /// Starts a drill between two attempts of another start. The drill has the higher revision, so the retry must fail.
+    pub(super) fn overtake_start(&mut self) -> Checked {
+        let (job, _) = self.drill_job(FIRST_CANCELLED_ID + self.shared.store.tick() as u64);
+        let Some(revision) = self.run_resume(&job)? else { return Ok(()) };
+        self.start_drill()?;
+        let is_overtaken = self.shared.ledger.borrow().start_revision > revision;
+        let pod = Pod::reliable(&self.shared, job.volume.clone());
+        if is_overtaken && at_once(job.attempt(&pod)).is_ok() {
+            return violation(
+                UNACCEPTED,
+                format!("a later start has overtaken revision {revision}"),
+            );
+        }
+        Ok(())
     }
 
     /// Lets the last drill write and save.
     pub(super) fn save_drill(&mut self) {
         let now_ms = self.now_ms();
+        let pod = self.reliable_pod();
         let cluster = FIRST_DRILL_ID + self.drills.len() as u64 - 1;
-        let drill = self.drills.last_mut().expect("a drill has started");
+        let Some(drill) = self.drills.last_mut() else { return };
         drill.cluster.write(now_ms, &mut self.draws.steps);
         drill.saved_ms.get_or_insert(now_ms);
 
-        let bytes = drill.cluster.snapshot(true);
-        let identity = at_once(Snapshot::open(file_of(&bytes), DRILLS)).expect(RELIABLE).identity;
         let time_ms = self.shared.clocks.borrow().moment(SAVER).time_ms + 1;
-        let timeline = TimelineId::above(None, time_ms, 0);
-        let name =
-            BaseName { time_ms, identity, cluster, timeline, is_saved: true, may_be_stale: false };
-        let location = format!("{DRILLS}{cluster}-{}.db", identity.revision);
-        let memory = Memory::new(&self.shared.store, true);
-        at_once(commands::store_snapshot(&memory, &location, bytes, &name)).expect(RELIABLE);
+        let member = SendingMember(|| Sent {
+            bytes: drill.cluster.snapshot(true),
+            cluster,
+            time_ms,
+            has_quorum: true,
+        });
+        let location = format!("{DRILLS}{cluster}-{}.db", drill.cluster.now().state.revision);
+        let place = pod.target.join(location.trim_start_matches(TARGET));
+        let request = plain_request(&member, &place, &self.keyring);
+        at_once(save(&pod, &request, &mut Report::default())).expect(RELIABLE);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::future::poll_fn;
 use std::path::Path;
 use std::rc::Rc;
@@ -10,9 +11,12 @@ use std::task::Poll;
 use bytes::Bytes;
 
 use super::released::Release;
+use crate::tools::backup::hex;
 use crate::tools::backup::location::{
-    Entries, FileEntry, LocalFile, LocationError, Progress, StoreRefusal,
+    Entries, FileEntry, Folder, LocalFile, Location, LocationError, Manifest, Progress,
+    StoreRefusal, digest_of,
 };
+use crate::tools::backup::survey::put_once;
 
 /// Few names, so that objects come and go during a listing.
 const NAMES_PER_PAGE: usize = 16;
@@ -51,6 +55,8 @@ pub(super) struct Store {
     pub(super) refuses_deletes: Cell<bool>,
     /// The share of requests that fail. A failed write or delete may have taken effect.
     pub(super) failure_percent: Cell<u32>,
+    /// The number of requests that have failed by `failure_percent`.
+    pub(super) failures: Cell<u64>,
     /// The release whose objects the writers store, until an upgrade.
     pub(super) release: Cell<Option<Release>>,
     /// The true time.
@@ -93,6 +99,10 @@ pub(super) async fn pause() {
     .await;
 }
 
+pub(super) fn manifest_of(location: &str) -> String {
+    format!("{location}.json")
+}
+
 pub(super) fn file_of(bytes: &[u8]) -> LocalFile {
     let file = LocalFile::unnamed().expect("the simulator needs TMPDIR");
     std::fs::write(file.path(), bytes).expect("the simulator needs space in TMPDIR");
@@ -110,8 +120,10 @@ impl Memory {
         Self { store: Rc::clone(store), is_reliable, prefix: String::new() }
     }
 
-    pub(super) fn of_target(self) -> Self {
-        Self { prefix: TARGET.to_owned(), ..self }
+    /// Returns the target, as a command names it.
+    pub(super) fn target(self) -> Location {
+        let target = Self { prefix: TARGET.to_owned(), ..self };
+        Location::Memory(MemoryPlace { target, name: String::new() })
     }
 
     pub(crate) fn subfolder(&self, name: &str) -> Self {
@@ -133,6 +145,7 @@ impl Memory {
         }
         pause().await;
         let fails = self.store.rng.borrow_mut().u32(..100) < self.store.failure_percent.get();
+        self.store.failures.set(self.store.failures.get() + u64::from(fails));
         if fails { Err(refused(name, "the request failed")) } else { Ok(()) }
     }
 
@@ -238,9 +251,22 @@ impl Memory {
     }
 
     pub(crate) async fn put(&self, name: &str, bytes: Bytes) -> Result<(), LocationError> {
+        self.put_if(name, bytes, true).await
+    }
+
+    async fn put_if(
+        &self,
+        name: &str,
+        bytes: Bytes,
+        may_replace: bool,
+    ) -> Result<(), LocationError> {
         let name = &self.path(name);
         self.request(name).await?;
-        if self.store.is_write_once && self.store.objects.borrow().contains_key(name) {
+        let exists = self.store.objects.borrow().contains_key(name);
+        if exists && !may_replace {
+            return Err(LocationError::Exists(name.clone()));
+        }
+        if exists && self.store.is_write_once {
             return Err(refused(name, "the bucket refuses overwrites"));
         }
         let bytes = match self.store.release.get() {
@@ -281,5 +307,93 @@ impl Memory {
             self.request(last).await?;
         }
         result
+    }
+}
+
+/// The target, or a snapshot or an archive in it. It takes the requests that `location::object` makes to S3.
+#[derive(Clone)]
+pub(crate) struct MemoryPlace {
+    target: Memory,
+    /// Empty for the target itself.
+    name: String,
+}
+
+impl MemoryPlace {
+    pub(crate) fn join(&self, name: &str) -> Location {
+        assert!(self.name.is_empty(), "only the target has entries");
+        Location::Memory(Self { target: self.target.clone(), name: name.to_owned() })
+    }
+
+    pub(crate) fn split(&self) -> Option<(Location, String)> {
+        (!self.name.is_empty()).then(|| (self.target.clone().target(), self.name.clone()))
+    }
+
+    pub(crate) fn folder(&self) -> Memory {
+        if self.name.is_empty() { self.target.clone() } else { self.target.subfolder(&self.name) }
+    }
+
+    /// Returns the name relative to the archive.
+    pub(crate) fn path(&self) -> String {
+        self.target.path(&self.name)
+    }
+
+    /// See [`Location::store`].
+    pub(crate) async fn store(
+        &self,
+        file: &Path,
+        manifest: &Manifest,
+        is_recorded: bool,
+    ) -> Result<(), LocationError> {
+        const HELD: &str = "the caller holds the file";
+        let Self { target, name } = self;
+        if target.size(name).await?.is_some() {
+            return Err(LocationError::Exists(self.to_string()));
+        }
+        let bytes = Bytes::from(std::fs::read(file).expect(HELD));
+        let digest = digest_of(file).expect(HELD);
+        if let Err(error) = target.put_if(name, bytes.clone(), false).await {
+            // The response may have been lost. But if a manifest has these bytes, another save has won.
+            let is_stored = self.read(name).await == Some(bytes);
+            if !is_stored || self.has_manifest_of(&digest).await {
+                return Err(error);
+            }
+        }
+        let text = manifest.encode(file, &digest).expect(HELD);
+        let written =
+            put_once(&Folder::in_memory(target.clone()), &manifest_of(name), text.into()).await;
+        if written.is_err() && manifest.provenance.owner.is_some() && !is_recorded {
+            let _ = target.delete(vec![name.clone()]).await;
+        }
+        written
+    }
+
+    async fn read(&self, name: &str) -> Option<Bytes> {
+        self.target.get(name, 0, u32::MAX.into()).await.ok().flatten()
+    }
+
+    async fn has_manifest_of(&self, digest: &[u8]) -> bool {
+        let manifest = self.read(&manifest_of(&self.name)).await.unwrap_or_default();
+        String::from_utf8_lossy(&manifest).contains(&hex(digest))
+    }
+
+    pub(crate) async fn delete(&self) -> Result<(), LocationError> {
+        self.target.delete(vec![self.name.clone()]).await?;
+        self.target.delete(vec![manifest_of(&self.name)]).await
+    }
+
+    pub(crate) async fn fetch(&self) -> Result<LocalFile, LocationError> {
+        self.target.fetch(&self.name, &mut |_, _| {}).await
+    }
+}
+
+impl fmt::Display for MemoryPlace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "memory/{}", self.name)
+    }
+}
+
+impl fmt::Debug for MemoryPlace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
     }
 }

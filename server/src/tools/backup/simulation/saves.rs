@@ -1,0 +1,229 @@
+//! Runs the real `save` on the model cluster, and checks what each of its attempts reports.
+
+use futures_util::future::LocalBoxFuture;
+use quorate_proto::jobs::{Report, WarningKind};
+
+use super::disk::Disk;
+use super::invariants::{Checked, UNREFUSED, at_once, violation};
+use super::model::{Download, Reading};
+use super::pods::{JobSpec, Pod, text_of};
+use super::process::Shared;
+use super::store::{TARGET, manifest_of, pause};
+use super::{OWNER, SAVER};
+use crate::tools::backup::commands::error::CommandError;
+use crate::tools::backup::commands::retry::JobSigns;
+use crate::tools::backup::commands::save::{SaveRequest, SaveSource, save};
+use crate::tools::backup::commands::snapshots::PRIVATE_MODE;
+use crate::tools::backup::commands::{Origin, RunningCluster};
+use crate::tools::backup::encryption::Keyring;
+use crate::tools::backup::location::{LocalFile, Location};
+
+const SAVED: &str = "a save reports its own complete snapshot";
+const UNTAKEN: &str = "only the retry of a backup Job accepts an existing snapshot";
+
+pub(super) const JOB_OF_OPERATOR: JobSigns =
+    JobSigns { reports_to_kubernetes: true, has_result_for_kubernetes: true };
+const JOB_OF_USER: JobSigns = JobSigns { has_result_for_kubernetes: false, ..JOB_OF_OPERATOR };
+
+/// A member that sends the snapshot of its function.
+pub(super) struct SendingMember<F>(pub(super) F);
+
+/// The file that a member sends, and its facts.
+pub(super) struct Sent {
+    pub(super) bytes: Vec<u8>,
+    pub(super) cluster: u64,
+    pub(super) time_ms: i64,
+    pub(super) has_quorum: bool,
+}
+
+impl<F: Fn() -> Sent> RunningCluster for SendingMember<F> {
+    fn download<'a>(
+        &'a self,
+        file: &'a LocalFile,
+    ) -> LocalBoxFuture<'a, Result<Origin, CommandError>> {
+        Box::pin(async {
+            let Sent { bytes, cluster, time_ms, has_quorum } = (self.0)();
+            pause().await;
+            std::fs::write(file.path(), bytes).expect("the simulator needs space in TMPDIR");
+            let staleness = (!has_quorum).then(|| "no quorum".to_owned());
+            Ok(Origin { version: String::new(), time_ms, cluster, staleness, matched_digest: None })
+        })
+    }
+}
+
+/// Returns the request of a person who saves without `--archive`.
+pub(super) fn plain_request<'a>(
+    cluster: &'a dyn RunningCluster,
+    place: &'a Location,
+    keyring: &'a Keyring,
+) -> SaveRequest<'a> {
+    SaveRequest {
+        source: SaveSource::Running(cluster),
+        place,
+        archive: None,
+        keyring,
+        mode: PRIVATE_MODE,
+        etcd_version: None,
+        owner: Some(OWNER),
+        lineage: "",
+        signs: JobSigns::default(),
+        accepts_linked: false,
+        bump_hasher: None,
+    }
+}
+
+/// The proofs by which a save may accept an existing snapshot.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Proofs {
+    None,
+    /// Only the link in the archive, as if an older image had run each earlier attempt.
+    Link,
+    All,
+}
+
+pub(super) struct SaveJob {
+    pub(super) shared: Shared,
+    pub(super) keyring: Keyring,
+    /// The snapshot's name relative to the archive.
+    pub(super) location: String,
+    pub(super) has_archive: bool,
+    /// Otherwise the first attempt has no quorum, and a retry may have one.
+    pub(super) has_quorum: bool,
+    pub(super) proofs: Proofs,
+    /// The store's count of failed requests before the Job.
+    pub(super) failures: u64,
+}
+
+impl SaveJob {
+    fn place(&self, pod: &Pod) -> Location {
+        pod.target.join(self.location.strip_prefix(TARGET).expect("a snapshot lies in the target"))
+    }
+
+    fn is_hit(&self) -> bool {
+        self.shared.ledger.borrow().hit.contains(&self.location)
+    }
+
+    /// Returns a member's snapshot, and the truth about it.
+    fn read_cluster(&self, pod: &Pod, has_quorum: bool) -> (Sent, Reading) {
+        let reading = Reading::of(&self.shared, has_quorum, pod.began_tick, SAVER);
+        let model = self.shared.cluster.borrow();
+        let cluster = model.periods[reading.period].id;
+        let bytes = model.snapshot(has_quorum);
+        (Sent { bytes, cluster, time_ms: reading.time_ms, has_quorum }, reading)
+    }
+
+    /// Saves under this Job's name again, as each kind of stranger. The name is taken, so each of them must fail.
+    pub(super) fn check_strangers(&self) -> Checked {
+        let pod = Pod::reliable(&self.shared, Disk::default());
+        let member = SendingMember(|| self.read_cluster(&pod, true).0);
+        let place = self.place(&pod);
+        let strangers = [(JOB_OF_USER, OWNER), (JOB_OF_OPERATOR, "shop/other")];
+        for (signs, owner) in strangers.into_iter().filter(|_| !self.is_hit()) {
+            let owner = Some(owner);
+            let request =
+                SaveRequest { signs, owner, ..plain_request(&member, &place, &self.keyring) };
+            if at_once(save(&pod, &request, &mut Report::default())).is_ok() {
+                return violation(UNTAKEN, format!("{signs:?} of {owner:?} takes {place}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl JobSpec for SaveJob {
+    const COMMAND: &str = "save";
+    type Done = Report;
+
+    fn volume(&self) -> Option<&Disk> {
+        None
+    }
+
+    async fn attempt(&self, pod: &Pod) -> Result<Report, CommandError> {
+        let member = SendingMember(|| {
+            let is_retry = !self.shared.ledger.borrow().downloads_of(&self.location).is_empty();
+            let has_quorum = self.has_quorum || is_retry && pod.random.is_multiple_of(2);
+            let (sent, reading) = self.read_cluster(pod, has_quorum);
+            let cluster = self.shared.cluster.borrow();
+            self.shared.ledger.borrow_mut().add_download(
+                &cluster,
+                &self.location,
+                reading,
+                pod.random,
+            );
+            sent
+        });
+        let place = self.place(pod);
+        let request = SaveRequest {
+            archive: self.has_archive.then_some(&*self.shared.archive),
+            signs: if self.proofs == Proofs::All { JOB_OF_OPERATOR } else { JobSigns::default() },
+            accepts_linked: self.proofs != Proofs::None,
+            ..plain_request(&member, &place, &self.keyring)
+        };
+        let mut report = Report::default();
+        save(pod, &request, &mut report).await.map(|()| report)
+    }
+
+    /// The stored bytes are a download of this Job. The report, the manifest and the link each tell the truth about a
+    /// download with these bytes. If the cluster is idle, these may be different downloads.
+    fn check_done(&self, report: &Report) -> Checked {
+        let location = &self.location;
+        let wrong = |what: &str| violation(SAVED, format!("{location} {what} after {report:?}"));
+        if self.is_hit() {
+            return Ok(());
+        }
+        let objects = self.shared.store.objects.borrow();
+        let Some(stored) = objects.get(location) else { return wrong("is missing") };
+        let plaintext = match self.keyring.is_empty() {
+            true => stored.bytes.to_vec(),
+            false => self.keyring.decrypt(&stored.bytes).unwrap_or_default(),
+        };
+        let ledger = self.shared.ledger.borrow();
+        let own =
+            || ledger.downloads_of(location).iter().filter(|download| download.has(&plaintext));
+
+        let is_reported = |download: &Download| {
+            report.revision == Some(download.file.last().revision)
+                && report.cluster == Some(format!("{:x}", download.file.cluster))
+                && report.warns_of(WarningKind::PossiblyStale) != download.file.reading.has_quorum
+        };
+        if !own().any(is_reported) {
+            return wrong("has another snapshot");
+        }
+        let Some(manifest) = objects.get(&manifest_of(location)) else {
+            return wrong("has no manifest");
+        };
+        let is_described = |download: &Download| {
+            download.file.reading.is_released || download.is_described_by(manifest)
+        };
+        if !own().any(is_described) {
+            return wrong("has a wrong manifest");
+        }
+        let journal = self.shared.store.journal.borrow();
+        let is_linked =
+            |download: &Download| journal.iter().any(|(_, name)| download.is_linked_by(name));
+        if self.has_archive && !own().any(is_linked) {
+            return wrong("has no link");
+        }
+        Ok(())
+    }
+
+    /// An attempt that runs alone must succeed, wherever the earlier attempts were killed.
+    fn check_failure(&self, error: CommandError, pod: &Pod, has_overlapped: bool) -> Checked {
+        let ledger = self.shared.ledger.borrow();
+        let has_outage = self.shared.store.failures.get() > self.failures;
+        let needs_archive =
+            self.proofs == Proofs::Link || matches!(error, CommandError::Archive { .. });
+        let is_damaged = self.is_hit() || needs_archive && !ledger.hit.is_empty();
+
+        let journal = &self.shared.store.journal.borrow()[..pod.began_tick];
+        let downloads = ledger.downloads_of(&self.location);
+        let is_link = |name: &str| downloads.iter().any(|download| download.is_linked_by(name));
+        let was_stored = journal.iter().any(|(_, name)| *name == self.location);
+        let was_linked = journal.iter().any(|(_, name)| is_link(name));
+        let lacks_proof = self.proofs == Proofs::Link && was_stored && !was_linked;
+        if has_overlapped || has_outage || is_damaged || lacks_proof {
+            return Ok(());
+        }
+        violation(UNREFUSED, format!("the save of {}: {}", self.location, text_of(error)))
+    }
+}
