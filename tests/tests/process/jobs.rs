@@ -13,6 +13,7 @@ use quorate_harness::bucket::{Bucket, Habits};
 use quorate_harness::process::{Server, locate, wait_until};
 use quorate_proto::jobs::{OWNER_VARIABLE, REPORT_VARIABLE, Report, WarningKind};
 use rustix::process::{Pid, Signal, kill_process};
+use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
 use super::archive::fixture::{Fixture, assert_fails, eventually};
@@ -489,6 +490,32 @@ fn retried_save_completes_an_object() -> Outcome {
     let mut names: Vec<String> = bucket.objects.lock().keys().cloned().collect();
     names.retain(|name| !name.starts_with("archive/"));
     assert_eq!(names, [SNAPSHOT, &manifest]);
+    Ok(())
+}
+
+/// An evicted attempt may fail at its record and its manifest, after its replacement has reported the same bytes as saved.
+#[test]
+fn failed_attempt_keeps_the_snapshot_that_a_retry_has_described() -> Outcome {
+    let (mut it, bucket) = (cluster()?, Bucket::start()?);
+    it.variables.extend(bucket.variables());
+    let line = save_line(&it, &format!("s3://bucket/{SNAPSHOT}"));
+    let manifest = format!("{SNAPSHOT}.json");
+    let names = || Vec::from_iter(bucket.objects.lock().keys().cloned());
+    run(&it, &line)?;
+    let stored = bucket.objects.lock().remove(SNAPSHOT).context("no snapshot")?;
+    let digest: String =
+        Sha256::digest(&stored)[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+    let unwritable = [manifest.clone(), format!("{SNAPSHOT}.{digest}.attempt.json")].into();
+    *bucket.habits.lock() = Habits { unwritable, ..Habits::default() };
+
+    // The cluster is idle, so this attempt stores the bytes that the manifest describes.
+    assert_refuses(&it, &line, "cannot upload")?;
+    assert_eq!(names(), [SNAPSHOT, &manifest]);
+
+    // If the credentials may store no manifest at all, no attempt can succeed, and the snapshot would have no owner.
+    bucket.objects.lock().clear();
+    assert_refuses(&it, &line, "cannot upload")?;
+    assert_eq!(names(), [""; 0]);
     Ok(())
 }
 

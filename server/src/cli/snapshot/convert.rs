@@ -11,7 +11,7 @@ use crate::tools::backup::commands::snapshots::{
     Draft, PRIVATE_MODE, check, convert, fetch_marked, mark, open, say_next_step, warn_if_stale,
 };
 use crate::tools::backup::encryption::Keyring;
-use crate::tools::backup::location::{Location, Manifest, Marks, Provenance};
+use crate::tools::backup::location::{Location, Manifest, Marks, Provenance, Retries};
 
 pub(super) const NAME: &str = "convert";
 pub(super) const VERSION: &str = "etcd-version";
@@ -60,7 +60,9 @@ pub(super) async fn run(
     warn_if_stale(&Terminal, source, marks);
     let Marks { may_be_stale, is_lossy } = marks;
     let manifest = Manifest { summary, may_be_stale, is_lossy, provenance: Provenance::default() };
-    target.store(draft.finish()?, &manifest, false, &mut Progress::callback("Uploaded")).await?;
+    target
+        .store(draft.finish()?, &manifest, Retries::None, &mut Progress::callback("Uploaded"))
+        .await?;
     if let Location::File(path) = &target {
         mark(&Terminal, path, &manifest, &mut Report::default());
     }

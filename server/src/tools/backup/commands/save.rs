@@ -30,7 +30,7 @@ use crate::tools::backup::archive::{
 };
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::{
-    LocalFile, Location, LocationError, Manifest, Provenance, Summary,
+    LocalFile, Location, LocationError, Manifest, Provenance, Retries, Summary,
 };
 use crate::tools::backup::newest::Position;
 use crate::tools::backup::salvage;
@@ -266,11 +266,11 @@ impl Save<'_> {
 
         // The record comes first, so that a retry can complete whatever a kill leaves.
         let pending = base.as_ref().and_then(|base| base.as_ref().ok());
-        let is_recorded = match &mut self.attempt {
+        let retries = match &mut self.attempt {
             Some(attempt) => attempt.record(part.path(), &manifest, pending).await,
-            None => false,
+            None => Retries::None,
         };
-        place.store(part, &manifest, is_recorded, &mut *self.host.progress("Uploaded")).await?;
+        place.store(part, &manifest, retries, &mut *self.host.progress("Uploaded")).await?;
         let staleness = origin.map_or(Some(STOPPED_WARNING.to_owned()), |origin| origin.staleness);
         self.announce(&manifest, staleness)?;
         etcd_version.map_or(Ok(()), |version| say_next_step(self.host, version, keyring))?;

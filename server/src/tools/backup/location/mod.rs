@@ -44,6 +44,34 @@ pub(crate) enum Location {
     Memory(MemoryPlace),
 }
 
+/// The other attempts of the Job that stores a snapshot.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Retries {
+    /// No other command would accept the snapshot.
+    None,
+    /// The save is an attempt of a Job, but could not store its record.
+    Unrecorded,
+    /// The save has stored a record, from which a retry completes the manifest.
+    Recorded,
+}
+
+#[cfg_attr(not(any(feature = "object-storage", feature = "simulation")), allow(dead_code))]
+impl Retries {
+    /// Returns whether another attempt may report a snapshot as saved, although this save has failed at its manifest.
+    ///
+    /// That attempt does not need this save's record. The manifest may be stored, and only its response lost. Or the
+    /// cluster is idle, so that the other attempt has downloaded the same bytes, and has a record of its own. It may have
+    /// reported its success long before this save wakes up. But no attempt succeeds without a manifest, so none can if
+    /// the store `forbids_manifest`.
+    pub(crate) async fn may_accept(self, forbids_manifest: impl Future<Output = bool>) -> bool {
+        match self {
+            Self::None => false,
+            Self::Unrecorded => !forbids_manifest.await,
+            Self::Recorded => true,
+        }
+    }
+}
+
 /// Facts about a snapshot.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Summary {
@@ -180,22 +208,20 @@ impl Location {
 
     /// Gives a complete snapshot its final name. Only an object gets the manifest; see [`Manifest::put_beside`].
     ///
-    /// If the manifest of an owner cannot be stored, the snapshot is deleted again, unless the manifest `is_recorded` for
-    /// a retry of the Job. That retry may already have checked the snapshot, and be about to report it as saved.
+    /// If the manifest of an owner cannot be stored, the snapshot is deleted again, unless another attempt of the Job
+    /// [may accept it](Retries::may_accept).
     pub(crate) async fn store(
         &self,
         part: LocalFile,
         manifest: &Manifest,
-        is_recorded: bool,
+        retries: Retries,
         progress: &mut Progress,
     ) -> Result<(), LocationError> {
         match self {
             Self::File(path) => part.publish(path),
-            Self::Object(url) => {
-                object::put(url, part.path(), manifest, is_recorded, progress).await
-            }
+            Self::Object(url) => object::put(url, part.path(), manifest, retries, progress).await,
             #[cfg(feature = "simulation")]
-            Self::Memory(place) => place.store(part.path(), manifest, is_recorded).await,
+            Self::Memory(place) => place.store(part.path(), manifest, retries).await,
         }
     }
 
@@ -262,13 +288,14 @@ fn is_rewritten(url: &str) -> bool {
 mod object {
     use std::path::Path;
 
-    use super::{LocationError, Manifest, Progress};
+    use super::{LocationError, Manifest, Progress, Retries};
 
     #[allow(clippy::unused_async)] // The signature of the other implementation.
     pub(super) async fn put(
         url: &str,
         _: &Path,
         _: &Manifest,
+        _: Retries,
         _: &mut Progress,
     ) -> Result<(), LocationError> {
         Err(LocationError::Unsupported(url.to_owned()))

@@ -38,7 +38,7 @@ use tokio_stream::StreamExt as _;
 
 use super::client::Connector;
 use super::variables::{self, AZURE, GCS, Provider, S3};
-use super::{LocationError, Manifest, Progress, StoreRefusal, manifest};
+use super::{LocationError, Manifest, Progress, Retries, StoreRefusal, manifest};
 use crate::telemetry::root_cause;
 use crate::tools::backup::hex;
 
@@ -57,7 +57,7 @@ pub(super) async fn put(
     url: &str,
     file: &Path,
     manifest: &Manifest,
-    is_recorded: bool,
+    retries: Retries,
     progress: &mut Progress,
 ) -> Result<(), LocationError> {
     let object = Object::open_with(url, true)?;
@@ -69,10 +69,7 @@ pub(super) async fn put(
     let claim = object.prepare().await;
     let claim =
         claim.map_err(|cause| failed(cause, "; check endpoint, bucket, region and credentials"))?;
-    object
-        .upload(file, manifest, is_recorded, claim, progress)
-        .await
-        .map_err(|cause| failed(cause, ""))
+    object.upload(file, manifest, retries, claim, progress).await.map_err(|cause| failed(cause, ""))
 }
 
 pub(super) async fn get(
@@ -268,7 +265,7 @@ impl Object {
         &self,
         file: &Path,
         manifest: &Manifest,
-        is_recorded: bool,
+        retries: Retries,
         claim: Option<PutMode>,
         progress: &mut Progress,
     ) -> Result<(), Failure> {
@@ -303,7 +300,10 @@ impl Object {
                 return Err(signal);
             }
         };
-        if written.is_err() && manifest.provenance.owner.is_some() && !is_recorded {
+        if let Err(cause) = &written
+            && manifest.provenance.owner.is_some()
+            && !retries.may_accept(self.forbids_manifest(cause)).await
+        {
             self.withdraw().await;
         }
         Ok(written?)
@@ -330,6 +330,20 @@ impl Object {
             Err(cause) if refusal(&cause) == Some(StoreRefusal::NoBucket) => Err(cause),
             _ => Ok(()),
         }
+    }
+
+    /// Returns whether the failure of a write shows that the credentials may store no manifest. A write-once bucket
+    /// gives the same response if another attempt has stored the manifest first.
+    async fn forbids_manifest(&self, cause: &object_store::Error) -> bool {
+        refusal(cause) == Some(StoreRefusal::Denied)
+            && self.store.head(&self.manifest_path()).await.is_err_and(|error| {
+                // A policy that forbids the write usually forbids this read too.
+                matches!(
+                    error,
+                    object_store::Error::NotFound { .. }
+                        | object_store::Error::PermissionDenied { .. }
+                )
+            })
     }
 
     /// Deletes a snapshot whose manifest could not be written. A snapshot without an owner would stop each automatic

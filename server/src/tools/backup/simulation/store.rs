@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::released::Release;
 use crate::tools::backup::hex;
 use crate::tools::backup::location::{
-    Entries, FileEntry, Folder, LocalFile, Location, LocationError, Manifest, Progress,
+    Entries, FileEntry, Folder, LocalFile, Location, LocationError, Manifest, Progress, Retries,
     StoreRefusal, digest_of,
 };
 use crate::tools::backup::survey::put_once;
@@ -342,7 +342,7 @@ impl MemoryPlace {
         &self,
         file: &Path,
         manifest: &Manifest,
-        is_recorded: bool,
+        retries: Retries,
     ) -> Result<(), LocationError> {
         const HELD: &str = "the caller holds the file";
         let Self { target, name } = self;
@@ -361,7 +361,9 @@ impl MemoryPlace {
         let text = manifest.encode(file, &digest).expect(HELD);
         let written =
             put_once(&Folder::in_memory(target.clone()), &manifest_of(name), text.into()).await;
-        if written.is_err() && manifest.provenance.owner.is_some() && !is_recorded {
+        // This store has no policy that forbids manifests.
+        let has_failed = written.is_err() && manifest.provenance.owner.is_some();
+        if has_failed && !retries.may_accept(async { false }).await {
             let _ = target.delete(vec![name.clone()]).await;
         }
         written

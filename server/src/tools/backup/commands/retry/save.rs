@@ -24,8 +24,8 @@
 //!   of the operator's backup Jobs: both `--result` and the report name the termination message.
 //! - **The retry claims nothing new.** It stores only what the earlier attempt was about to store, so the target looks as
 //!   if that attempt had been slow. In particular, the order note covers only what was listed before the snapshot began.
-//! - **No snapshot is replaced or deleted.** Without a proof, the save fails because the name is taken. An attempt that
-//!   has stored its record leaves its snapshot in place even if the manifest fails, because a retry may be accepting it.
+//! - **No snapshot is replaced or deleted.** Without a proof, the save fails because the name is taken. An attempt
+//!   leaves its snapshot in place even if the manifest fails, because [a retry may accept it](Retries::may_accept).
 
 use std::io;
 use std::path::Path;
@@ -40,7 +40,7 @@ use crate::tools::backup::commands::error::{CommandError, cannot_open, failed};
 use crate::tools::backup::commands::snapshots::fetch_stored;
 use crate::tools::backup::hex;
 use crate::tools::backup::location::{
-    Folder, LocalFile, Location, Manifest, Provenance, digest_of,
+    Folder, LocalFile, Location, Manifest, Provenance, Retries, digest_of,
 };
 use crate::tools::backup::survey::put_once;
 
@@ -152,15 +152,17 @@ impl<'a> SaveAttempt<'a> {
         part: &Path,
         manifest: &Manifest,
         base: Option<&PendingBase>,
-    ) -> bool {
+    ) -> Retries {
         // A retry accepts only a snapshot with an owner, and takes the marks from the manifest alone.
         assert!(manifest.provenance.owner.is_some(), "only the snapshot of an owner is repeatable");
         assert!(!manifest.is_lossy, "a salvage is not repeatable");
         let is_consistent = |base: &PendingBase| base.name.may_be_stale == manifest.may_be_stale;
         assert!(base.is_none_or(is_consistent), "the link and the manifest agree on the quorum");
-        let Err(error) = self.try_record(part, manifest, base).await else { return true };
+        let Err(error) = self.try_record(part, manifest, base).await else {
+            return Retries::Recorded;
+        };
         self.host.warn(&format!("a retry may refuse the snapshot of this attempt: {error}"));
-        false
+        Retries::Unrecorded
     }
 
     async fn try_record(
@@ -231,8 +233,8 @@ impl<'a> SaveAttempt<'a> {
 
     /// Fails if the snapshot has vanished since [`Self::find_earlier`].
     ///
-    /// An attempt that could store neither its record nor its manifest deletes its snapshot again. If the cluster is idle,
-    /// the record of another attempt has the same digest, and so makes that snapshot look acceptable.
+    /// An attempt with an older image deletes its snapshot again if it could store neither its record nor its manifest.
+    /// If the cluster is idle, the record of another attempt has the same digest, and makes that snapshot look acceptable.
     pub(crate) async fn check_stored(&self) -> Result<(), CommandError> {
         if self.folder.size(&self.name).await?.is_some() {
             return Ok(());
