@@ -33,6 +33,9 @@ const STEPS_MAX: [u32; 4] = [12, 30, 60, 120];
 const DISK_CHANGES_MAX: u32 = 80;
 /// A pod is frozen for up to one of these numbers of steps. The longer time lets an archiver store a chunk.
 const FROZEN_STEPS_MAX: [u32; 2] = [40, 300];
+/// With so many failures, a save rarely takes more steps.
+const PARTITION_STEPS_MAX: u32 = 16;
+const PARTITION_FAILURE_PERCENT: u32 = 30;
 
 /// The process of one command.
 pub(super) struct Pod {
@@ -117,9 +120,21 @@ pub(super) trait JobSpec {
 /// The fate of an attempt whose result Kubernetes will not see. The attempt may also end before this fate meets it.
 #[derive(Clone, Copy, Debug)]
 enum Eviction {
-    Kill { after_steps: u32 },
-    KillOnDisk { after_changes: u32 },
-    Freeze { after_steps: u32, for_steps: u32 },
+    Kill {
+        after_steps: u32,
+    },
+    KillOnDisk {
+        after_changes: u32,
+    },
+    Freeze {
+        after_steps: u32,
+        for_steps: u32,
+    },
+    /// The pod's node loses its network, so the pod is frozen and many of its requests fail.
+    Partition {
+        after_steps: u32,
+        for_steps: u32,
+    },
 }
 
 impl Eviction {
@@ -127,10 +142,12 @@ impl Eviction {
         let steps_max = STEPS_MAX[rng.usize(..STEPS_MAX.len())];
         let after_steps = rng.u32(1..=steps_max);
         let frozen_max = FROZEN_STEPS_MAX[rng.usize(..FROZEN_STEPS_MAX.len())];
-        match rng.u32(..if has_volume { 4 } else { 2 }) {
+        let for_steps = rng.u32(..frozen_max);
+        match rng.u32(..if has_volume { 4 } else { 3 }) {
             0 => Self::Kill { after_steps },
-            1 => Self::Freeze { after_steps, for_steps: rng.u32(..frozen_max) },
-            _ => Self::KillOnDisk { after_changes: rng.u32(..DISK_CHANGES_MAX) },
+            1 => Self::Freeze { after_steps, for_steps },
+            _ if has_volume => Self::KillOnDisk { after_changes: rng.u32(..DISK_CHANGES_MAX) },
+            _ => Self::Partition { after_steps: rng.u32(1..=PARTITION_STEPS_MAX), for_steps },
         }
     }
 }
@@ -197,9 +214,13 @@ impl Attempts {
                     job.check_failure(error, &attempt.pod, attempt.has_overlapped)?;
                     is_evicted || number <= 2 * self.evictions
                 }
-                (None, Some(Eviction::Freeze { after_steps, for_steps }))
-                    if attempt.steps == after_steps =>
-                {
+                (
+                    None,
+                    Some(
+                        Eviction::Freeze { after_steps, for_steps }
+                        | Eviction::Partition { after_steps, for_steps },
+                    ),
+                ) if attempt.steps == after_steps => {
                     shared.log(format!("{} attempt {number} is frozen", J::COMMAND));
                     attempt.frozen_until = step + for_steps;
                     true
@@ -240,7 +261,12 @@ impl Attempts {
         if let Some(Eviction::KillOnDisk { after_changes }) = eviction {
             disk = disk.killing_after(after_changes);
         }
-        let pod = Rc::new(Pod::new(shared, disk, self.rng.u32(1..)));
+        let mut memory = Memory::new(&shared.store, false);
+        if let Some(Eviction::Partition { .. }) = eviction {
+            memory.failure_percent = PARTITION_FAILURE_PERCENT;
+        }
+        let pod =
+            Rc::new(Pod { target: memory.target(), ..Pod::new(shared, disk, self.rng.u32(1..)) });
         let own = Rc::clone(&pod);
         let task = Box::pin(async move { job.attempt(&own).await });
         Attempt { number, pod, task, eviction, steps: 0, frozen_until: 0, has_overlapped: false }

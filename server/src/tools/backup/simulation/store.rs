@@ -55,7 +55,7 @@ pub(super) struct Store {
     pub(super) refuses_deletes: Cell<bool>,
     /// The share of requests that fail. A failed write or delete may have taken effect.
     pub(super) failure_percent: Cell<u32>,
-    /// The number of requests that have failed by `failure_percent`.
+    /// The number of requests that have failed by chance.
     pub(super) failures: Cell<u64>,
     /// The release whose objects the writers store, until an upgrade.
     pub(super) release: Cell<Option<Release>>,
@@ -82,6 +82,8 @@ pub(crate) struct Memory {
     store: Rc<Store>,
     /// The requests of the invariants neither fail nor yield.
     pub(super) is_reliable: Rc<Cell<bool>>,
+    /// The share of this process's requests that fail, even without an outage of the store.
+    pub(super) failure_percent: u32,
     /// The folder in which the names lie.
     prefix: String,
 }
@@ -117,7 +119,7 @@ impl Memory {
     /// Returns the access to the archive.
     pub(super) fn new(store: &Rc<Store>, is_reliable: bool) -> Self {
         let is_reliable = Rc::new(Cell::new(is_reliable));
-        Self { store: Rc::clone(store), is_reliable, prefix: String::new() }
+        Self { store: Rc::clone(store), is_reliable, failure_percent: 0, prefix: String::new() }
     }
 
     /// Returns the target, as a command names it.
@@ -144,7 +146,8 @@ impl Memory {
             return Ok(());
         }
         pause().await;
-        let fails = self.store.rng.borrow_mut().u32(..100) < self.store.failure_percent.get();
+        let percent = self.store.failure_percent.get().max(self.failure_percent);
+        let fails = self.store.rng.borrow_mut().u32(..100) < percent;
         self.store.failures.set(self.store.failures.get() + u64::from(fails));
         if fails { Err(refused(name, "the request failed")) } else { Ok(()) }
     }
