@@ -512,6 +512,11 @@ fn failed_attempt_keeps_the_snapshot_that_a_retry_has_described() -> Outcome {
     assert_refuses(&it, &line, "cannot upload")?;
     assert_eq!(names(), [SNAPSHOT, &manifest]);
 
+    // A save outside a Job may meet the manifest of an equal save too.
+    bucket.objects.lock().remove(SNAPSHOT);
+    assert_fails(&mut it.command(&Vec::from_iter(line.split(' '))), &["cannot upload"])?;
+    assert_eq!(names(), [SNAPSHOT, &manifest]);
+
     // If the credentials may store no manifest at all, no attempt can succeed, and the snapshot would have no owner.
     bucket.objects.lock().clear();
     assert_refuses(&it, &line, "cannot upload")?;

@@ -47,9 +47,9 @@ pub(crate) enum Location {
 /// The other attempts of the Job that stores a snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Retries {
-    /// No other command would accept the snapshot.
+    /// No other command would accept the snapshot once it is stored.
     None,
-    /// The save is an attempt of a Job, but could not store its record.
+    /// The save is an attempt of a Job, but has stored no record.
     Unrecorded,
     /// The save has stored a record, from which a retry completes the manifest.
     Recorded,
@@ -63,9 +63,16 @@ impl Retries {
     /// cluster is idle, so that the other attempt has downloaded the same bytes, and has a record of its own. It may have
     /// reported its success long before this save wakes up. But no attempt succeeds without a manifest, so none can if
     /// the store `forbids_manifest`.
-    pub(crate) async fn may_accept(self, forbids_manifest: impl Future<Output = bool>) -> bool {
+    ///
+    /// Even without retries, two saves may upload equal bytes at once, and each may take the stored snapshot for its own.
+    /// If the store `has_manifest` for these bytes, the other save has succeeded.
+    pub(crate) async fn may_accept(
+        self,
+        forbids_manifest: impl Future<Output = bool>,
+        has_manifest: impl Future<Output = bool>,
+    ) -> bool {
         match self {
-            Self::None => false,
+            Self::None => has_manifest.await,
             Self::Unrecorded => !forbids_manifest.await,
             Self::Recorded => true,
         }

@@ -286,10 +286,10 @@ impl Object {
                     return Err(name_taken(cause));
                 }
             }
-            Ok((!is_claimed).then_some(text))
+            Ok((!is_claimed).then(|| (text, digest.to_vec())))
         };
         let unwritten = self.send_file(&self.path, file, PARTS_IN_FLIGHT, progress, finish).await?;
-        let Some(text) = unwritten else { return Ok(()) };
+        let Some((text, digest)) = unwritten else { return Ok(()) };
         let write = || self.put_manifest(&text, PutMode::Overwrite);
         let written = match until_signal(async { Ok(write().await) }).await {
             Ok(written) => written,
@@ -302,7 +302,9 @@ impl Object {
         };
         if let Err(cause) = &written
             && manifest.provenance.owner.is_some()
-            && !retries.may_accept(self.forbids_manifest(cause)).await
+            && !retries
+                .may_accept(self.forbids_manifest(cause), self.has_manifest_of(&digest))
+                .await
         {
             self.withdraw().await;
         }

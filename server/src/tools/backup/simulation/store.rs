@@ -366,7 +366,7 @@ impl MemoryPlace {
             put_once(&Folder::in_memory(target.clone()), &manifest_of(name), text.into()).await;
         // This store has no policy that forbids manifests.
         let has_failed = written.is_err() && manifest.provenance.owner.is_some();
-        if has_failed && !retries.may_accept(async { false }).await {
+        if has_failed && !retries.may_accept(async { false }, self.has_manifest_of(&digest)).await {
             let _ = target.delete(vec![name.clone()]).await;
         }
         written
