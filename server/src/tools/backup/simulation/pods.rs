@@ -166,7 +166,7 @@ struct Attempt<'a, T> {
 /// The attempts of one Job.
 pub(super) struct Attempts {
     rng: Rng,
-    /// So many attempts are evicted, and so many further attempts follow a failure.
+    /// The number of evicted attempts. The Job also retries as many failures after them.
     evictions: u32,
 }
 
