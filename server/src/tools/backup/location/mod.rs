@@ -28,6 +28,9 @@ use file::sync_folder;
 pub(crate) use folder::{Entries, FileEntry, Folder};
 pub(crate) use manifest::{Manifest, Marks, Provenance, digest_of};
 
+#[cfg(feature = "simulation")]
+use crate::tools::backup::simulation::MemoryPlace;
+
 /// Takes the bytes transferred so far, and the size of the snapshot.
 pub(crate) type Progress = dyn FnMut(u64, u64);
 
@@ -37,6 +40,43 @@ pub(crate) enum Location {
     File(PathBuf),
     /// An URL like `s3://bucket/name`.
     Object(String),
+    #[cfg(feature = "simulation")]
+    Memory(MemoryPlace),
+}
+
+/// The other attempts of the Job that stores a snapshot.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Retries {
+    /// No other command would accept the snapshot once it is stored.
+    None,
+    /// The save is an attempt of a Job, but has stored no record.
+    Unrecorded,
+    /// The save has stored a record, from which a retry completes the manifest.
+    Recorded,
+}
+
+#[cfg_attr(not(any(feature = "object-storage", feature = "simulation")), allow(dead_code))]
+impl Retries {
+    /// Returns whether another attempt may report a snapshot as saved, although this save has failed at its manifest.
+    ///
+    /// That attempt does not need this save's record. The manifest may be stored, and only its response lost. Or the
+    /// cluster is idle, so that the other attempt has downloaded the same bytes, and has a record of its own. It may have
+    /// reported its success long before this save wakes up. But no attempt succeeds without a manifest, so none can if
+    /// the store `forbids_manifest`.
+    ///
+    /// Even without retries, two saves may upload equal bytes at once, and each may take the stored snapshot for its own.
+    /// If the store `has_manifest` for these bytes, the other save has succeeded.
+    pub(crate) async fn may_accept(
+        self,
+        forbids_manifest: impl Future<Output = bool>,
+        has_manifest: impl Future<Output = bool>,
+    ) -> bool {
+        match self {
+            Self::None => has_manifest.await,
+            Self::Unrecorded => !forbids_manifest.await,
+            Self::Recorded => true,
+        }
+    }
 }
 
 /// Facts about a snapshot.
@@ -88,6 +128,8 @@ impl fmt::Display for Location {
         match self {
             Self::File(path) => write!(f, "{}", path.display()),
             Self::Object(url) => write!(f, "{url}"),
+            #[cfg(feature = "simulation")]
+            Self::Memory(place) => write!(f, "{place}"),
         }
     }
 }
@@ -126,6 +168,8 @@ impl Location {
                 let name = utf8_percent_encode(name, ESCAPED);
                 Self::Object(format!("{}/{name}", url.trim_end_matches('/')))
             }
+            #[cfg(feature = "simulation")]
+            Self::Memory(place) => place.join(name),
         }
     }
 
@@ -144,6 +188,8 @@ impl Location {
                 let name = percent_decode_str(name).decode_utf8().ok()?;
                 Some((Self::Object(folder.to_owned()), name.into_owned()))
             }
+            #[cfg(feature = "simulation")]
+            Self::Memory(place) => place.split(),
         }
     }
 
@@ -163,26 +209,26 @@ impl Location {
                 let url = url.escape_debug().to_string();
                 Err(LocationError::Object { action: "save to", url, reason: reason.to_owned() })
             }
-            Self::Object(_) => LocalFile::unnamed(),
+            _ => LocalFile::unnamed(),
         }
     }
 
     /// Gives a complete snapshot its final name. Only an object gets the manifest; see [`Manifest::put_beside`].
     ///
-    /// If the manifest of an owner cannot be stored, the snapshot is deleted again, unless the manifest `is_recorded` for
-    /// a retry of the Job. That retry may already have checked the snapshot, and be about to report it as saved.
+    /// If the manifest of an owner cannot be stored, the snapshot is deleted again, unless another attempt of the Job
+    /// [may accept it](Retries::may_accept).
     pub(crate) async fn store(
         &self,
         part: LocalFile,
         manifest: &Manifest,
-        is_recorded: bool,
+        retries: Retries,
         progress: &mut Progress,
     ) -> Result<(), LocationError> {
         match self {
             Self::File(path) => part.publish(path),
-            Self::Object(url) => {
-                object::put(url, part.path(), manifest, is_recorded, progress).await
-            }
+            Self::Object(url) => object::put(url, part.path(), manifest, retries, progress).await,
+            #[cfg(feature = "simulation")]
+            Self::Memory(place) => place.store(part.path(), manifest, retries).await,
         }
     }
 
@@ -216,6 +262,8 @@ impl Location {
                 })
             }
             Self::Object(url) => object::delete(url).await,
+            #[cfg(feature = "simulation")]
+            Self::Memory(place) => place.delete().await,
         }
     }
 
@@ -228,6 +276,8 @@ impl Location {
                 object::get(url, file.path(), progress).await?;
                 Ok(file)
             }
+            #[cfg(feature = "simulation")]
+            Self::Memory(place) => place.fetch().await,
         }
     }
 }
@@ -245,13 +295,14 @@ fn is_rewritten(url: &str) -> bool {
 mod object {
     use std::path::Path;
 
-    use super::{LocationError, Manifest, Progress};
+    use super::{LocationError, Manifest, Progress, Retries};
 
     #[allow(clippy::unused_async)] // The signature of the other implementation.
     pub(super) async fn put(
         url: &str,
         _: &Path,
         _: &Manifest,
+        _: Retries,
         _: &mut Progress,
     ) -> Result<(), LocationError> {
         Err(LocationError::Unsupported(url.to_owned()))
