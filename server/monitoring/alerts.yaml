@@ -129,6 +129,18 @@ groups:
           summary: The {{ $labels.port }} {{ $labels.file }} of member {{ $labels.instance }} of cluster {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}.
           action: Renew the {{ $labels.file }}, and copy the new files to the members, which reload them without a restart.
           runbook: docs/monitoring.md#quoratecertificateexpiring
+      # Probes and scrapes use the plaintext port, so no other rule notices that clients are locked out. A single failure
+      # leaves the window of 5 minutes before the alert fires.
+      - alert: QuorateHandshakesFailing
+        expr: >-
+          sum by (cluster, instance, port) (rate(quorate_tls_handshake_failures_total{quorate_role="member"}[5m])) > 0
+          and sum by (cluster, instance, port) (rate(quorate_tls_handshake_successes_total{quorate_role="member"}[5m])) == 0
+        for: 6m
+        labels: {severity: warning}
+        annotations:
+          summary: All TLS handshakes on the {{ $labels.port }} port of member {{ $labels.instance }} of cluster {{ $labels.cluster }} fail.
+          action: Look for `refused a TLS connection` in its logs. After a renewal, check that the CAs are still the same.
+          runbook: docs/monitoring.md#quoratehandshakesfailing
       # A stopped archiver exports no lag, so the rule starts from `up`. One working archiver keeps an archive current.
       - alert: QuorateArchiveLagging
         expr: >-

@@ -118,6 +118,22 @@ tests:
         eval_time: 15m
         exp_samples: [{labels: '{port="client",file="certificate"}', value: 1}, {labels: '{port="peer",file="CA"}', value: 1}]
 
+  - name: a port fires while its handshakes keep failing and none succeeds
+    interval: 1m
+    input_series:
+      - {series: 'quorate_tls_handshake_failures_total{quorate_role="member",instance="locked",port="client"}', values: 0+1x30}
+      - {series: 'quorate_tls_handshake_successes_total{quorate_role="member",instance="locked",port="client"}', values: 9x30}
+      - {series: 'quorate_tls_handshake_failures_total{quorate_role="member",instance="locked",port="peer"}', values: 0+1x30}
+      - {series: 'quorate_tls_handshake_successes_total{quorate_role="member",instance="locked",port="peer"}', values: 0+1x30}
+      - {series: 'quorate_tls_handshake_failures_total{quorate_role="member",instance="once",port="client"}', values: 0x4 1x25}
+      - {series: 'quorate_tls_handshake_successes_total{quorate_role="member",instance="once",port="client"}', values: 9x30}
+      # An older release does not count its successes.
+      - {series: 'quorate_tls_handshake_failures_total{quorate_role="member",instance="old",port="client"}', values: 0+1x30}
+    promql_expr_test:
+      - expr: count by (instance, port) (max_over_time(ALERTS{alertstate="firing",alertname="QuorateHandshakesFailing"}[30m]))
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="locked",port="client"}', value: 1}]
+
   - name: an archive fires unless one of its archivers is current
     interval: 1m
     input_series:

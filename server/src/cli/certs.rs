@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
+use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches as _};
 use quorate_transport::issue::{self, Leaf, Pair, Usage, Validity};
 use quorate_transport::{Certificate, TlsError, unix_now};
@@ -17,6 +18,7 @@ pub const NAME: &str = "certs";
 
 const CLIENT_CA: &str = "ca";
 const PEER_CA: &str = "peer-ca";
+const CAS: [&str; 2] = [CLIENT_CA, PEER_CA];
 const CA_DAYS: u32 = 3650;
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// The longest common name that X.509 allows.
@@ -56,16 +58,31 @@ pub(super) fn command() -> Command {
         .after_help("Example:\n  quorate certs --member a=10.0.0.1,a.example.org --member b=10.0.0.2 --client root")
 }
 
-/// Writes the files, and prints their paths.
+/// Writes the files, and prints their paths. Standard error tells which CAs are new.
 ///
 /// # Errors
 /// [`CertsError`]: the process prints it and exits.
 pub fn run(args: &ArgMatches) -> Result<(), CertsError> {
     let options = Options::from_arg_matches(args).unwrap_or_else(|error| error.exit());
-    for stem in options.write()? {
-        let [cert, key] = paths(&options.dir, &stem);
+    if args.value_source("dir") == Some(ValueSource::DefaultValue) {
+        options.check_default_dir().unwrap_or_else(|error| error.exit());
+    }
+    let written = options.write()?;
+    for stem in &written {
+        let [cert, key] = paths(&options.dir, stem);
         // The files are written even if the reader has left.
         let _ = writeln!(io::stdout(), "wrote {} and {}", cert.display(), key.display());
+    }
+    for stem in options.needed_cas() {
+        let [cert, _] = paths(&options.dir, stem);
+        let cert = cert.display();
+        let notice = match written.iter().any(|new| new == stem) {
+            true => format!(
+                "made a new CA, {cert}; members and clients that trust an earlier CA refuse its certificates"
+            ),
+            false => format!("kept the CA {cert}"),
+        };
+        let _ = writeln!(io::stderr(), "{notice}");
     }
     Ok(())
 }
@@ -91,6 +108,33 @@ pub(super) fn client_files(dir: &Path, user: &str) -> [PathBuf; 3] {
 }
 
 impl Options {
+    /// Returns the CAs that sign the requested certificates.
+    fn needed_cas(&self) -> &'static [&'static str] {
+        if self.members.is_empty() { &[CLIENT_CA] } else { &CAS }
+    }
+
+    /// Refuses to make a CA below a directory that has one.
+    ///
+    /// A user who renews from inside `certs` would get new CAs in `certs/certs`. Members with those files still look
+    /// healthy, but lock out every client that has a certificate of the former CA.
+    fn check_default_dir(&self) -> Result<(), clap::Error> {
+        let is_in_dir = |stem: &&str| paths(&self.dir, stem).iter().any(|path| path.exists());
+        let overlooked = match CAS.iter().any(is_in_dir) {
+            true => self.needed_cas(),
+            false => &CAS,
+        };
+        let absent = overlooked.iter().filter(|stem| !is_in_dir(stem));
+        let mut files = absent.flat_map(|stem| paths(Path::new(""), stem));
+        let Some(found) = files.find(|path| path.exists()) else { return Ok(()) };
+        let (found, dir) = (found.display(), self.dir.display());
+        let text = format!(
+            "the current directory has the CA file {found}, but the default directory ./{dir} does not; a new CA \
+             would lock out the existing clients and members. To renew with the CAs of the current directory, add \
+             `--dir .`; to make new CAs, add `--dir {dir}`\n"
+        );
+        Err(clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, text))
+    }
+
     /// Issues all certificates before it writes any. Returns the names of the files without their extensions.
     pub(super) fn write(&self) -> Result<Vec<String>, CertsError> {
         let mut made = Vec::new();

@@ -177,6 +177,8 @@ metrics! {
             "quorate_tls_ca_expiry_timestamp_seconds", "Unix time at which the last trusted CA expires.", ["port"];
         reload_failures: IntCounterVec =
             "quorate_tls_reload_failures_total", "Checks that found the TLS files unusable.", ["port"];
+        handshake_successes: IntCounterVec =
+            "quorate_tls_handshake_successes_total", "Callers whose handshake succeeded.", ["port"];
         handshake_failures: IntCounterVec =
             "quorate_tls_handshake_failures_total", "Callers whose handshake failed or whose certificate was refused.", ["port"];
         plaintext_connections: IntGaugeVec =

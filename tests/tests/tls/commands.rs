@@ -42,6 +42,41 @@ fn certs_renews_under_the_same_cas() -> Outcome {
 }
 
 #[test]
+fn certs_makes_no_ca_below_another_unless_asked() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let inside = directory.path().join("certs");
+    let certs = |cwd: &Path, line: &str| {
+        let mut command = Command::new(quorate().path);
+        let output = command.current_dir(cwd).arg("certs").args(line.split(' ')).output()?;
+        let printed = String::from_utf8(output.stdout)?;
+        assert!(printed.lines().all(|line| line.starts_with("wrote ")), "{printed}");
+        anyhow::Ok((output.status.success(), String::from_utf8(output.stderr)?))
+    };
+    let (_, notices) = certs(directory.path(), "--client root")?;
+    assert!(notices.starts_with("made a new CA, certs/ca.crt;"), "{notices}");
+    let (_, notices) = certs(directory.path(), "--member a=10.0.0.1")?;
+    assert!(notices.starts_with("kept the CA certs/ca.crt\nmade a new CA, certs/peer-ca.crt;"));
+
+    for line in ["--client root", "--member a=10.0.0.1"] {
+        let (is_done, error) = certs(&inside, line)?;
+        assert!(!is_done && error.contains("`--dir .`"), "{error}");
+        assert!(!inside.join("certs").exists());
+    }
+    let renewed = certs(&inside, "--member a=10.0.0.1 --dir .")?;
+    assert_eq!(renewed, (true, "kept the CA ./ca.crt\nkept the CA ./peer-ca.crt\n".to_owned()));
+
+    // A member's host has the CAs without their keys.
+    for key in ["ca.key", "peer-ca.key"] {
+        std::fs::remove_file(inside.join(key))?;
+    }
+    assert!(!certs(&inside, "--client root")?.0);
+    assert!(certs(&inside, "--client root --dir certs")?.0);
+    assert!(certs(&inside, "--client root")?.0);
+    assert!(!certs(&inside, "--member a=10.0.0.1")?.0, "the peers would get a new CA");
+    Ok(())
+}
+
+#[test]
 fn server_certificate_fails_only_when_asked_for() -> Outcome {
     let directory = tempfile::tempdir()?;
     let ca = tls::new_ca();

@@ -100,6 +100,8 @@ fn every_listener_refuses_bad_callers() -> Outcome {
             let (_, page) = tls::get(([127, 0, 0, 1], port).into(), "/metrics", &good)?;
             assert!(page.contains("quorate_tls_handshake_failures_total{port=\"peer\"} "));
             assert!(!page.contains("quorate_tls_handshake_failures_total{port=\"peer\"} 0"));
+            assert!(page.contains("quorate_tls_handshake_successes_total{port=\"client\"} "));
+            assert!(!page.contains("quorate_tls_handshake_successes_total{port=\"client\"} 0"));
         }
     }
     Ok(())

@@ -182,6 +182,7 @@ async fn handshake(
             {
                 return None;
             }
+            tls.handshake_successes.inc();
             Some((Either::Right(stream), Session { offers_http1, verified, counted_in: None }))
         }
         Err(Refused { reason, socket }) => {

@@ -41,6 +41,7 @@ pub(crate) struct Tls {
     dialed: Mutex<Vec<Weak<DialedWith>>>,
     logged_refusals: Mutex<HashSet<(Option<IpAddr>, String)>>,
     refusals: IntCounter,
+    pub(super) handshake_successes: IntCounter,
     pub(super) plaintext_connections: IntGauge,
 }
 
@@ -64,6 +65,7 @@ impl Tls {
             dialed: Mutex::default(),
             logged_refusals: Mutex::default(),
             refusals: metrics.tls.handshake_failures.with_label_values(&[port]),
+            handshake_successes: metrics.tls.handshake_successes.with_label_values(&[port]),
             plaintext_connections: metrics.tls.plaintext_connections.with_label_values(&[port]),
         });
         tls.publish(reloader.current(), &metrics);
