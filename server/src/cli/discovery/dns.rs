@@ -19,6 +19,16 @@ const ATTEMPTS: usize = 2;
 /// The hosts and ports in the SRV records of one name.
 pub(super) type Targets = BTreeSet<(String, u16)>;
 
+/// The result of the search for one name.
+#[derive(Default)]
+pub(super) struct Lookup {
+    pub(super) targets: Targets,
+    /// The search domain that has the targets, unless the plain name has them.
+    pub(super) found_in: Option<String>,
+    /// The search domains for which no name server has answered, each with the failure.
+    pub(super) skipped: Vec<(String, String)>,
+}
+
 pub(super) struct Resolver {
     pub(super) servers: Vec<SocketAddr>,
     /// The domains that complete a relative name.
@@ -41,19 +51,47 @@ impl Resolver {
         })
     }
 
-    /// Returns no targets only if a name server has answered that there are none.
-    pub(super) async fn srv(&self, name: &str) -> Result<Targets, String> {
-        let search = self.search.iter().filter(|_| !name.ends_with('.'));
-        let mut names: Vec<String> = search.map(|domain| format!("{name}.{domain}")).collect();
-        let is_first = name.matches('.').count() >= self.dots_min;
-        names.insert(if is_first { 0 } else { names.len() }, name.to_owned());
-        for name in names {
-            let targets = self.ask_any(name.trim_end_matches('.')).await?;
-            if !targets.is_empty() {
-                return Ok(targets);
+    /// Looks up `name` as it is, and in the search domains, until one of these has records.
+    ///
+    /// Many name servers refuse the names in a search domain that they do not serve, so such a domain is skipped.
+    ///
+    /// # Errors
+    /// If no name server answers for the plain name. Members that went on could get different lists.
+    pub(super) async fn srv(&self, name: &str) -> Result<Lookup, String> {
+        // `None` stands for the plain name, and so does the root as a search domain.
+        let domains = self.search.iter().map(|domain| domain.trim_end_matches('.'));
+        let domains = domains.filter(|domain| !domain.is_empty() && !name.ends_with('.'));
+        let mut domains: Vec<Option<&str>> = domains.map(Some).collect();
+        let is_plain_first = name.matches('.').count() >= self.dots_min;
+        domains.insert(if is_plain_first { 0 } else { domains.len() }, None);
+
+        let plain = name.trim_end_matches('.');
+        let mut lookup = Lookup::default();
+        for domain in domains {
+            let Some(domain) = domain else {
+                lookup.targets = self.ask_any(plain).await?;
+                if lookup.targets.is_empty() {
+                    continue;
+                }
+                break;
+            };
+            match self.ask_any(&format!("{plain}.{domain}")).await {
+                Ok(targets) if targets.is_empty() => {}
+                Ok(targets) => {
+                    lookup.targets = targets;
+                    lookup.found_in = Some(domain.to_owned());
+                    break;
+                }
+                Err(failure) => lookup.skipped.push((domain.to_owned(), failure)),
             }
         }
-        Ok(Targets::new())
+
+        // Only an answer for the plain name shows that the skipped domains failed, and not the name servers.
+        let is_plain_unasked = !is_plain_first && lookup.found_in.is_some();
+        if is_plain_unasked && !lookup.skipped.is_empty() {
+            self.ask_any(plain).await?;
+        }
+        Ok(lookup)
     }
 
     async fn ask_any(&self, name: &str) -> Result<Targets, String> {

@@ -51,9 +51,17 @@ async fn urls(resolver: &Resolver, config: &SrvConfig) -> Result<Vec<Url>, Strin
     let SrvConfig { domain, suffix, .. } = config;
     let dash = if suffix.is_empty() { "" } else { "-" };
     let names = ["-ssl", ""].map(|ssl| format!("_etcd-server{ssl}{dash}{suffix}._tcp.{domain}"));
+    let lookups = [resolver.srv(&names[0]).await?, resolver.srv(&names[1]).await?];
+    for (domain, failure) in lookups.iter().flat_map(|lookup| &lookup.skipped) {
+        // A domain with the records of one name may have records of the other name too, which other members would see.
+        if lookups.iter().any(|lookup| lookup.found_in.as_ref() == Some(domain)) {
+            return Err(failure.clone());
+        }
+        tracing::warn!(domain, error = failure, "skipping a DNS search domain");
+    }
     let mut urls = Vec::new();
-    for (scheme, name) in ["https", "http"].into_iter().zip(&names) {
-        for (host, port) in resolver.srv(name).await? {
+    for (scheme, lookup) in ["https", "http"].into_iter().zip(&lookups) {
+        for (host, port) in &lookup.targets {
             urls.push(Url::parse(&format!("{scheme}://{host}:{port}"))?);
         }
     }
@@ -79,7 +87,16 @@ mod tests {
         let (code, ports) = match name.to_string().as_str() {
             "_etcd-server._tcp.a.test" | "_etcd-server._tcp.broken" => (RCODE::NoError, 1..3),
             "_etcd-server-ssl-x._tcp.a.test" => (RCODE::NoError, 1..4),
-            "_etcd-server-ssl._tcp.broken" => (RCODE::ServerFailure, 0..0),
+            "_etcd-server._tcp.half.test" | "_etcd-server._tcp.short.test" => {
+                (RCODE::NoError, 1..3)
+            }
+            "_etcd-server-ssl._tcp.tls-only" => (RCODE::NoError, 1..3),
+            "_etcd-server-ssl._tcp.broken" | "_etcd-server-ssl._tcp.half.test" => {
+                (RCODE::ServerFailure, 0..0)
+            }
+            "_etcd-server._tcp.tls-only" | "_etcd-server._tcp.short" => (RCODE::Refused, 0..0),
+            name if name.ends_with(".refusing") => (RCODE::Refused, 0..0),
+            name if name.ends_with(".failing") => (RCODE::ServerFailure, 0..0),
             _ => (RCODE::NameError, 0..0),
         };
         *reply.rcode_mut() = code;
@@ -140,6 +157,36 @@ mod tests {
             (find("broken", "", plain, false).await, "ServerFailure"),
         ] {
             assert!(found.as_ref().unwrap_err().contains(expected), "{found:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_failed_search_domain_is_skipped() {
+        let mut resolver = resolver().await;
+        resolver.search = ["refusing", ".", "failing.", "test"].map(String::from).into();
+        // A pod has 5, and so asks for the plain name last.
+        for dots_min in [1, 5] {
+            resolver.dots_min = dots_min;
+            for (domain, expected) in [
+                ("a.test", Ok(2)),
+                ("a", Ok(2)),
+                ("broken", Err("ssl._tcp.broken at")),
+                ("tls-only", Err("server._tcp.tls-only at")),
+                ("short", Err("server._tcp.short at")),
+                ("half", Err("ssl._tcp.half.test at")),
+                ("absent", Err("there is no SRV record")),
+            ] {
+                let config = SrvConfig {
+                    domain: domain.into(),
+                    suffix: String::new(),
+                    trusts_public_cas: false,
+                };
+                match (urls(&resolver, &config).await, expected) {
+                    (Ok(urls), Ok(count)) if urls.len() == count => {}
+                    (Err(error), Err(part)) if error.contains(part) => {}
+                    (found, _) => panic!("{domain} with ndots {dots_min}: {found:?}"),
+                }
+            }
         }
     }
 }
