@@ -132,6 +132,36 @@ fn clients_of_a_balancer_leave_on_request() -> Outcome {
     Ok(())
 }
 
+/// The balancer stands for `etcd gateway`, which listens on the client's host with the port of the members.
+#[test]
+fn clients_of_a_gateway_on_localhost_leave_too() -> Outcome {
+    let mut cluster = Cluster::start(&quorate().with(&["--quorate-when-cut-off=disconnect"]), 3)?;
+    let member = cluster.others(cluster.leader()?)[0];
+    let gateway = Balancer::to(&cluster[member])?;
+    let same_port = gateway.url.replace("127.0.0.1", "127.0.0.2");
+    let listen = format!("--listen-client-urls={},{same_port}", cluster[member].url());
+    cluster.terminate(member)?;
+    cluster.respawn_with(member, &[&listen])?;
+    cluster.wait_healthy(member)?;
+    *gateway.target.lock() = same_port.trim_start_matches("http://").parse()?;
+
+    let by_name = |url: &str| Login::anonymous(&url.replace("127.0.0.1", "localhost"));
+    let (proxied, direct) = (by_name(&gateway.url)?, by_name(&cluster[member].url())?);
+    let mut proxied_watch = watch(&proxied, "later")?;
+    let mut direct_watch = watch(&direct, "later")?;
+    let member_id = put(&proxied)?;
+    *gateway.target.lock() = cluster[cluster.others(member)[0]].address();
+    isolate(&mut cluster, member)?;
+
+    let ended = proxied.next(&mut proxied_watch).err().context("the watch got an event")?;
+    ensure!(ended.downcast::<Status>()?.code() == Code::Unavailable);
+    until("the client moves", || Ok(put(&proxied)? != member_id))?;
+    proxied.put("later", "v")?;
+    cluster.links().heal();
+    ensure!(direct.next(&mut direct_watch)?.events.len() == 1);
+    Ok(())
+}
+
 #[test]
 fn only_a_cut_ends_the_quorum_service() -> Outcome {
     let cluster = Cluster::start(&quorate().with(&["--election-timeout=2000"]), 3)?;

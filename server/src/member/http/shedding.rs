@@ -12,7 +12,7 @@
 //! downloads and watches of the JSON gateway stay on their connections.
 
 use std::convert::Infallible;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -113,7 +113,12 @@ impl Shedding {
     fn is_own(&self, dialed: &Authority, local: SocketAddr) -> bool {
         let host = dialed.host().trim_matches(['[', ']']);
         let local_ip = local.ip().to_canonical();
-        let is_local_host = host.parse::<IpAddr>().map_or(host == "localhost", |ip| ip == local_ip);
+        let has_own_port = dialed.port_u16() == Some(local.port());
+        // `etcd gateway` listens on the client's loopback address, by default with the same port as the members. So only
+        // the socket shows whether such a client has reached this member directly, whatever this member advertises.
+        if has_own_port && is_localhost(host) {
+            return local_ip == Ipv4Addr::LOCALHOST || local_ip == Ipv6Addr::LOCALHOST;
+        }
         // A search domain lets clients use a shorter or a longer form of a DNS name.
         let extends = |long: &str, short: &str| {
             long.strip_prefix(short).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
@@ -123,8 +128,14 @@ impl Shedding {
                 extends(own.host(), dialed.host()) || extends(dialed.host(), own.host());
             is_same_host && own.port_u16() == dialed.port_u16()
         });
-        is_advertised || (is_local_host && dialed.port_u16() == Some(local.port()))
+        is_advertised || (has_own_port && host.parse() == Ok(local_ip))
     }
+}
+
+/// Returns whether a connection to `host` goes to 127.0.0.1 or ::1.
+fn is_localhost(host: &str) -> bool {
+    let names = ["localhost", "localhost.localdomain", "127.0.0.1", "::1", "0.0.0.0", "::"];
+    names.iter().any(|name| host.trim_end_matches('.').eq_ignore_ascii_case(name))
 }
 
 /// A connection of hyper. With hyper's own type in a future, the compiler cannot prove that the future is `Send`.
@@ -218,7 +229,7 @@ mod tests {
             ("db-0.db-peers:2379", true),
             ("db-0.db-peers.shop.svc.cluster.local:2379", true),
             ("10.0.0.7:2379", true),
-            ("localhost:2379", true),
+            ("localhost:2379", false),
             ("db:2379", false),
             ("db.shop.svc:2379", false),
             ("db-peers.shop.svc:2379", false),
@@ -227,6 +238,26 @@ mod tests {
             ("db.example.org", false),
         ] {
             assert_eq!(shedding.is_own(&dialed.parse().unwrap(), local), is_own, "{dialed}");
+        }
+    }
+
+    #[test]
+    fn localhost_is_own_only_on_its_socket() {
+        for advertised in ["http://10.0.0.7:2379", "http://localhost:2379", "http://127.0.0.1:2379"]
+        {
+            let shedding = Shedding::new(&Url::parse_list(advertised).unwrap());
+            for dialed in ["localhost:2379", "LocalHost.:2379", "127.0.0.1:2379", "[::1]:2379"] {
+                for (local, is_own) in [
+                    ("127.0.0.1:2379", true),
+                    ("[::ffff:127.0.0.1]:2379", true),
+                    ("[::1]:2379", true),
+                    ("10.0.0.7:2379", false),
+                    ("127.0.0.2:2379", false),
+                ] {
+                    let found = shedding.is_own(&dialed.parse().unwrap(), local.parse().unwrap());
+                    assert_eq!(found, is_own, "{advertised} {dialed} {local}");
+                }
+            }
         }
     }
 }
