@@ -72,7 +72,7 @@ fn read(settings: &Settings, mut notices: Vec<String>) -> Config {
         },
         raft: raft(settings, features::is_on(&features, "LeaseCheckpoint")),
         listen,
-        limits: limits(settings),
+        limits: limits(settings, &mut notices),
         storage: storage(settings),
         auto_compaction: settings.keep(auto_compaction(settings)).unwrap_or(AutoCompaction::Off),
         log: log(settings, &mut notices),
@@ -268,18 +268,21 @@ fn client_threads(settings: &Settings) -> Result<usize, ConfigError> {
     }
 }
 
-fn limits(settings: &Settings) -> LimitConfig {
-    let limit = |name, max: usize| {
-        usize::try_from(settings.number(name))
-            .ok()
-            .filter(|number| (1..=max).contains(number))
-            .ok_or_else(|| settings.error(name, &format!("must be from 1 to {max}")))
+fn limits(settings: &Settings, notices: &mut Vec<String>) -> LimitConfig {
+    let mut limit = |name, max: usize| {
+        let number = usize::try_from(settings.number(name)).unwrap_or(usize::MAX);
+        if number == 0 {
+            settings.refuse(name, &format!("must be from 1 to {max}"));
+        }
+        // etcd takes any value, and people write a huge one to mean "no limit".
+        if number > max {
+            notices.push(format!("{} must be at most {max}; using {max}", settings.label(name)));
+        }
+        number.min(max)
     };
     LimitConfig {
-        txn_ops_max: settings.keep(limit("max-txn-ops", i32::MAX as usize)).unwrap_or_default(),
-        request_bytes_max: settings
-            .keep(limit("max-request-bytes", REQUEST_BYTES_MAX))
-            .unwrap_or_default(),
+        txn_ops_max: limit("max-txn-ops", i32::MAX as usize),
+        request_bytes_max: limit("max-request-bytes", REQUEST_BYTES_MAX),
     }
 }
 

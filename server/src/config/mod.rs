@@ -55,7 +55,7 @@ pub(crate) use first_start::{FirstStart, MemberSource, RegistryConfig, SrvConfig
 pub(crate) use flags::{member_args, member_variables, takes_value, unsupported_flags_help};
 pub use http::{AllowList, HttpConfig};
 pub use jwt::{Claims, Jwt};
-pub(crate) use quotas::{Quota, QuotaFile, QuotaSource};
+pub(crate) use quotas::{Quota, QuotaFile, QuotaSource, wildcard_warning};
 pub(crate) use settings::BESIDE_FILE;
 pub use tls::{PortConfig, Schemes, SelfSigned, TlsConfig};
 pub use urls::{ListenAddr, Url};
@@ -153,6 +153,8 @@ pub struct JoinConfig {
     pub start_dir: Option<PathBuf>,
     /// Set while the initial members are unknown or unchecked. Until then the member neither forms nor joins a cluster.
     pub(crate) first_start: Option<FirstStart>,
+    /// The reason why the member must not start with an empty data directory. A restore may still fill that directory.
+    pub(crate) first_start_refusal: Option<ConfigError>,
     /// Whether the migration of a member from etcd may drop data of the v2 API.
     pub(crate) drops_v2: bool,
     /// Whether the member compares its disk with the others. The other released structs cannot gain a field.

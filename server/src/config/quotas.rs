@@ -64,6 +64,17 @@ struct Entry {
     warn_only: bool,
 }
 
+/// Returns a warning if `prefix` looks like a glob or a regular expression. It stays valid, since keys may have any bytes.
+pub(crate) fn wildcard_warning(prefix: &str) -> Option<String> {
+    let is_pattern = prefix.contains(['*', '?']) || prefix.starts_with('^');
+    is_pattern.then(|| {
+        format!(
+            "a prefix has no wildcards, so the quota for {prefix:?} limits only keys that begin with exactly these \
+             characters; write only the start of the keys, as in \"shop/\""
+        )
+    })
+}
+
 /// Returns the file that the settings name.
 ///
 /// A file that the flag names must be valid at the start. A member that restarts itself must stay up, so it only reports the fault.
@@ -235,6 +246,18 @@ mod tests {
         ] {
             let error = parse(&format!("quotas:\n- {{prefix: a, keys: 1}}\n{bad}")).unwrap_err();
             assert!(error.contains("q.yaml") && error.contains("line 3"), "{bad}: {error}");
+        }
+    }
+
+    #[test]
+    fn patterns_get_a_warning() {
+        for pattern in
+            ["shop/*", "*", "shop/**", "/registry/*/shop/", "shop/.*", "^shop/", "shop?/"]
+        {
+            assert!(wildcard_warning(pattern).is_some(), "{pattern}");
+        }
+        for literal in ["", "shop/", "/registry/reports.example.com/", "a^b"] {
+            assert_eq!(wildcard_warning(literal), None);
         }
     }
 }

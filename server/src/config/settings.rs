@@ -19,6 +19,9 @@ pub(crate) const BESIDE_FILE: &str = "has no effect beside --config-file";
 /// The variable that `main` sets when the member restarts itself.
 const OWN_RESTART: &str = "QUORATE_OWN_RESTART";
 
+/// The variable that `--join` would have if it were a flag of etcd.
+pub(super) const MISNAMED_JOIN: &str = "ETCD_JOIN";
+
 /// The value of each flag, by the flag's name.
 ///
 /// The getters panic if `flags.txt` gives the flag another kind.
@@ -37,6 +40,8 @@ pub(super) struct Settings {
     pub(super) lacks_file: bool,
     /// Whether the member has restarted itself, as after a state snapshot.
     pub(super) is_own_restart: bool,
+    /// The value of [`MISNAMED_JOIN`].
+    pub(super) misnamed_join: Option<String>,
 }
 
 #[derive(Clone)]
@@ -138,11 +143,9 @@ impl Settings {
                 None => merged.notices.push(setting.text),
             }
         }
-        for variable in sources.env.keys().filter(|name| is_misspelled(name)) {
-            merged
-                .notices
-                .push(format!("there is no setting for the environment variable {variable}"));
-        }
+        let unknown = sources.env.keys().filter(|name| is_misspelled(name));
+        merged.notices.extend(unknown.map(|variable| unknown_variable_notice(variable)));
+        merged.misnamed_join = sources.env.remove(MISNAMED_JOIN);
         merged
     }
 
@@ -331,6 +334,16 @@ impl Settings {
         let Value::Urls(urls) = &self.setting(name).value else { panic!("--{name} has no URLs") };
         urls
     }
+}
+
+/// Returns the warning for a variable without a setting. It names a known variable that differs only in its prefix.
+fn unknown_variable_notice(variable: &str) -> String {
+    fn bare(name: &str) -> &str {
+        name.trim_start_matches("ETCD_").trim_start_matches("QUORATE_")
+    }
+    let meant = FLAGS.iter().map(Flag::variable).find(|known| bare(known) == bare(variable));
+    let hint = meant.map(|known| format!("; did you mean {known}?")).unwrap_or_default();
+    format!("there is no setting for the environment variable {variable}{hint}")
 }
 
 /// Returns whether a variable without a setting was probably meant for this program.

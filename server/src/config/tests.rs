@@ -104,7 +104,7 @@ fn contradicting_settings_are_refused() {
     for (line, expected) in [
         ("--election-timeout 300", "must be at least 5 times --heartbeat-interval, which is 100"),
         ("--name=", "--name must not be empty"),
-        ("--max-request-bytes 134217729", "must be from 1 to 134217728"),
+        ("--max-request-bytes 0", "must be from 1 to 134217728"),
         ("--quorate-cache-bytes 7", "--quorate-cache-bytes must be at least 1048576"),
         ("--listen-client-urls http://127.0.0.1:1", "--advertise-client-urls is required when"),
         ("--listen-peer-urls https://127.0.0.1:1", "needs --peer-cert-file and --peer-key-file"),
@@ -206,6 +206,54 @@ fn experimental_flags_set_their_successors() {
             Some(successor) => assert_eq!(flag.default(), successor.default(), "{}", flag.name),
             None => assert!(config.monitor.features.iter().any(|gate| gate.name == successor)),
         }
+    }
+}
+
+#[test]
+fn huge_limits_are_lowered_with_a_warning() {
+    for bytes in ["134217729", "1073741824", "1Gi", "9223372036854775807"] {
+        let config = load_with("", &[("ETCD_MAX_REQUEST_BYTES", bytes)]).unwrap();
+        assert_eq!(config.limits.request_bytes_max, 128 << 20);
+        let warning = "ETCD_MAX_REQUEST_BYTES must be at most 134217728; using 134217728";
+        assert!(config.notices.iter().any(|notice| notice == warning), "{:?}", config.notices);
+    }
+    assert!(!config("--max-request-bytes 134217728").notices.concat().contains("at most"));
+    assert_eq!(config("--max-txn-ops 4294967295").limits.txn_ops_max, 2_147_483_647);
+}
+
+#[test]
+fn misnamed_join_stops_only_a_member_that_would_be_alone() {
+    let url = "http://a:2380";
+    for (line, value, is_refused) in [
+        ("", url, true),
+        ("", "https://a:2380/, https://b:2380", true),
+        ("", "a:2380", true),
+        ("--name d --initial-cluster d=http://localhost:2380", url, true),
+        ("--initial-cluster default=http://127.0.0.1:2380", url, true),
+        ("", "true", false),
+        ("--join http://a:2380", url, false),
+        ("--initial-cluster default=http://localhost:2380,a=http://a:2380", url, false),
+        ("--initial-cluster default=http://127.0.0.1:2380,a=http://a:2380", url, false),
+        ("--discovery-srv x", url, false),
+        ("--discovery-endpoints x:1 --discovery-token x", url, false),
+    ] {
+        let Config { join, notices, .. } = load_with(line, &[("ETCD_JOIN", value)]).unwrap();
+        assert_eq!(join.first_start_refusal.is_some(), is_refused, "{line} {value}");
+        assert!(notices[0].ends_with("ETCD_JOIN; did you mean QUORATE_JOIN?"), "{notices:?}");
+    }
+    let beside_file = load_file("name: d", "", &[("ETCD_JOIN", url)]).unwrap();
+    assert!(beside_file.join.first_start_refusal.is_some());
+}
+
+#[test]
+fn variable_with_the_wrong_prefix_gets_a_hint() {
+    for (given, meant) in [
+        ("ETCD_START_DIR", "QUORATE_START_DIR"),
+        ("ETCD_QUORATE_CACHE_BYTES", "QUORATE_CACHE_BYTES"),
+        ("QUORATE_NAME", "ETCD_NAME"),
+    ] {
+        let notices = load_with("", &[(given, "x")]).unwrap().notices;
+        assert!(notices[0].ends_with(&format!("{given}; did you mean {meant}?")), "{notices:?}");
     }
 }
 

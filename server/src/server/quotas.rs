@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use crate::config::{ConfigError, QuotaSource};
+use crate::config::{ConfigError, QuotaSource, wildcard_warning};
 use crate::member::api::context::Context;
 use crate::member::quota::QuotaUsage;
 use crate::telemetry::Metrics;
@@ -76,6 +76,11 @@ impl QuotaReloader {
         self.context.metrics().prefix_quotas.file_invalid.set(parsed.is_err().into());
         match parsed {
             Ok(file) => {
+                for warning in
+                    file.quotas.iter().filter_map(|quota| wildcard_warning(&quota.prefix))
+                {
+                    tracing::warn!("{warning}");
+                }
                 let version = file.version.clone();
                 let count = file.quotas.len();
                 let is_news = !version.is_empty() || !quotas.is_empty();

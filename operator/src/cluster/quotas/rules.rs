@@ -145,9 +145,15 @@ pub(crate) fn status(
 ) -> QuotaStatus {
     let gaps =
         Vec::from_iter(replies.iter().filter_map(|(pod, reply)| gap(cluster, entry, pod, reply)));
+    let is_pattern = entry.prefix.contains(['*', '?']) || entry.prefix.starts_with('^');
     let found = match gaps.first() {
         Some(gap) => Finding::no(gap.reason, gap.message.clone()),
         None if replies.is_empty() => Finding::no("NoMembers", "the cluster hibernates".to_owned()),
+        None if is_pattern => Finding::yes(
+            if entry.warn_only { "WarnOnly" } else { "AllMembers" },
+            "a prefix has no wildcards, so this quota covers only keys that begin with exactly its characters"
+                .to_owned(),
+        ),
         None if entry.warn_only => Finding::yes("WarnOnly", "all members only warn".to_owned()),
         None => Finding::yes("AllMembers", "all members enforce the limits".to_owned()),
     };
@@ -276,6 +282,20 @@ mod tests {
             let enforced = &status.conditions[0];
             assert_eq!([&enforced.status, &enforced.reason, &status.members.unwrap()], expected);
             assert_eq!((status.keys, status.used.as_deref()), (Some(8), Some("80%")));
+        }
+    }
+
+    #[test]
+    fn status_warns_of_a_wildcard() {
+        let cluster = validate(&object(), Limits::default());
+        for (prefix, warns) in [("shop/*", true), ("shop/", false)] {
+            let object = quota("a", prefix, &json!({"keys": 10}));
+            let entry = entry_of(&object.spec).unwrap();
+            let reply = QuotasResponse { quotas: vec![entry.clone()], ..Default::default() };
+            let replies = [("demo-0".to_owned(), QuotaReply::Loaded(reply))].into();
+            let status = status(&cluster, &object, &entry, &replies, Timestamp::UNIX_EPOCH);
+            assert_eq!(status.conditions[0].reason, "AllMembers");
+            assert_eq!(status.conditions[0].message.contains("no wildcards"), warns);
         }
     }
 }

@@ -1,16 +1,19 @@
 //! `quotas`: the quotas that each endpoint enforces, with their usage.
 
+use std::collections::BTreeSet;
+
 use clap::ArgMatches;
 use quorate_proto::insightpb::{PrefixQuota, QuotasRequest, QuotasResponse};
 use tonic::{Code, Status};
 
 use super::Failure;
-use super::args::words;
+use super::args::{warn, words};
 use super::client::{Client, Connection};
 use super::encode::{Json, quote};
 use super::maintenance::{Answers, ask_each};
 use super::output::{self, Format, Reply, Table, Text};
 use crate::cli::snapshot::size;
+use crate::config::wildcard_warning;
 
 const HEADER: &[&str] = &["prefix", "mode", "keys", "bytes", "rate limit", "refused", "delayed"];
 
@@ -27,6 +30,12 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     };
     let (answers, failed) = ask_each(client, args, "quotas", call).await?;
     output.print(&answers)?;
+    // A prefix that has keys is meant literally.
+    let unused =
+        answers.0.iter().flat_map(|(_, reply)| &reply.quotas).filter(|quota| quota.keys == 0);
+    for warning in BTreeSet::from_iter(unused.filter_map(|quota| wildcard_warning(&quota.prefix))) {
+        warn(&warning);
+    }
     let has_bad_file = answers.0.iter().any(|(_, reply)| !reply.file_error.is_empty());
     let bad_file = has_bad_file.then(|| Failure::new(Failure::ERROR, "a quota file is invalid"));
     failed.or(bad_file).map_or(Ok(()), Err)

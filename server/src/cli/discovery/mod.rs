@@ -34,14 +34,20 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// # Errors
 /// Returns the reason why the member cannot start.
 pub fn complete(config: &mut Config) -> Result<bool, ConfigError> {
-    let Some(first_start) = &config.join.first_start else { return Ok(true) };
+    let (first_start, refusal) = (&config.join.first_start, &config.join.first_start_refusal);
+    if first_start.is_none() && refusal.is_none() {
+        return Ok(true);
+    }
     let (fs, member): (SharedFs, _) = (Arc::new(OsFs), &config.member);
     // The server reports an unreadable directory.
     if !matches!(DataDir::identity_at(&fs, &member.data_dir, member.wal_dir.as_deref()), Ok(None)) {
-        if let MemberSource::Invalid(error) = &first_start.source {
+        if let Some(FirstStart { source: MemberSource::Invalid(error), .. }) = first_start {
             tracing::warn!(%error, "ignoring the initial members, because the data directory is not empty");
         }
         return Ok(true);
+    }
+    if let Some(refusal) = refusal {
+        return Err(refusal.clone());
     }
     let failed = |error| ConfigError(format!("cannot start: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
