@@ -217,7 +217,8 @@ fn refused_member_add_does_not_claim_a_late_effect() -> Outcome {
         )?;
         let line = format!("member add c --learner --peer-urls=http://{}", third.local_addr()?);
         let text = ctl(server.address(), line, 1)?;
-        ensure!(text.trim_end().ends_with("etcdserver: unhealthy cluster"), "{text}");
+        ensure!(text.contains("etcdserver: unhealthy cluster; "), "{text}");
+        ensure!(text.contains("try again in 5 s") && !text.contains("may still"), "{text}");
         Ok(())
     })
 }

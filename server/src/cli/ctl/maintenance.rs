@@ -20,6 +20,7 @@ use super::encode::{Json, duration};
 use super::output::{self, Format, REPORT_FORMATS, Reply, Table, Text};
 use super::{Failure, kv, member, say};
 use crate::cli::snapshot;
+use crate::tools::client::AWAITS_QUORUM;
 
 /// Returns the given endpoints, or with `--cluster` those of all members.
 async fn endpoints(client: &Client, args: &ArgMatches) -> Result<Vec<String>, Failure> {
@@ -114,6 +115,9 @@ async fn check(member: Client, endpoint: String) -> Health {
     let read = read.await;
     let took = duration(start.elapsed());
     let error = match read {
+        Err(failure) if failure.is_caused_by(AWAITS_QUORUM) => {
+            format!("{AWAITS_QUORUM}; start the other members, or check the network between them")
+        }
         // The user need not be allowed to read this key: the alarm list needs a quorum too.
         Err(failure) if !failure.is_caused_by("etcdserver: permission denied") => {
             failure.to_string()

@@ -25,6 +25,14 @@ use tonic::{Code, Response, Status};
 use tower::ServiceExt as _;
 
 use super::Credentials;
+use crate::telemetry::status_reason;
+
+/// The refusal of a member that has not been in contact with a quorum since its start. The request had no effect.
+///
+/// etcd's Go client tries another member only after exactly this text, so the member cannot say more.
+pub(super) const NOT_READY: &str = "there is no connection available";
+/// The meaning of [`NOT_READY`], for people.
+pub(crate) const AWAITS_QUORUM: &str = "the member runs, but waits for a quorum";
 
 /// The default of gRPC.
 const REPLY_BYTES_MAX: usize = 4 << 20;
@@ -191,6 +199,14 @@ pub(crate) fn or_unsupported<T>(
     match response {
         Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
         response => Ok(response?.map(Some)),
+    }
+}
+
+/// Returns why a member refused a request, or why the connection broke.
+pub(super) fn reason(status: &Status) -> String {
+    match status.message() {
+        NOT_READY => format!("{NOT_READY}: {AWAITS_QUORUM}"),
+        _ => status_reason(status),
     }
 }
 

@@ -12,7 +12,7 @@ use tonic::service::Interceptor;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::telemetry::status_reason;
+use super::connection::reason;
 
 const AUTH_DISABLED: &str = "etcdserver: authentication is not enabled";
 pub(crate) const NO_USER: &str = "etcdserver: user name is empty";
@@ -128,7 +128,7 @@ impl Credentials {
 
     /// Returns why the first request on a connection failed.
     pub(super) fn explain(&self, endpoint: &str, connector: &Connector, status: &Status) -> String {
-        let reason = status_reason(status);
+        let reason = reason(status);
         let is_closed = std::error::Error::source(status).is_some();
         // etcd closes a plaintext connection to a TLS port without an alert, and a reset can overtake any alert.
         connector.handshake_failure().unwrap_or_else(|| {

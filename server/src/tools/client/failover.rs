@@ -1,6 +1,7 @@
 //! The connection to a cluster: finds a member that answers, and repeats what is safe to repeat.
 
 use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
 use std::io::Write as _;
 use std::time::Duration;
 
@@ -10,8 +11,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Response, Status};
 
 use super::advertised::untrusted_urls;
-use super::{ConnectError, Connection, Credentials, NO_USER, is_lost};
-use crate::telemetry::status_reason as reason;
+use super::connection::{NOT_READY, reason};
+use super::{AWAITS_QUORUM, ConnectError, Connection, Credentials, NO_USER, is_lost};
 use crate::text::duration;
 
 /// Time between two attempts to reach a cluster.
@@ -72,10 +73,15 @@ impl CallError {
 
     pub(crate) fn refused(endpoint: &str, action: &str, status: &Status) -> Self {
         let reason = reason(status);
-        let remedy = if reason == NO_USER {
-            "; name a user with --user, or with --cert if the member has --client-cert-auth"
-        } else {
-            ""
+        let remedy = match reason.as_str() {
+            NO_USER => {
+                "; name a user with --user, or with --cert if the member has --client-cert-auth"
+            }
+            UNHEALTHY => {
+                "; enough members must have been connected for 5 s, so after a start or an election, try again in 5 s; \
+                 if it still fails, look for a member that is down with `endpoint health --cluster`"
+            }
+            _ => "",
         };
         let cause = match std::error::Error::source(status) {
             Some(_) => CallFault::Unreachable,
@@ -93,6 +99,11 @@ impl CallError {
         self.reason.contains(text)
     }
 }
+
+/// The last reason for which each endpoint has failed during one call.
+///
+/// The deadline cuts the last attempt of a call short, so that attempt's own failure would hide the real reason.
+type Failures = HashMap<String, String>;
 
 /// A client of one cluster. It stays with the first endpoint that answers, until that one fails.
 #[derive(Debug)]
@@ -158,16 +169,18 @@ impl FailoverClient {
     ) -> Result<T, CallError> {
         let deadline = self.deadline();
         let mut logins = 0;
+        let mut failures = Failures::new();
         loop {
-            let connection = self.connect(deadline).await?;
+            let connection = self.connect_after(&mut failures, deadline).await?;
             let endpoint = connection.endpoint.clone();
             let reply = timeout_at(deadline, call(connection)).await;
             let unsure =
                 |error: CallError| if is_repeatable { error } else { error.maybe_applied() };
-            match reply.map_err(|_| unsure(self.timed_out(&endpoint, action)))? {
+            match reply.map_err(|_| unsure(self.timed_out(&endpoint, action, &failures)))? {
                 Ok(reply) => return Ok(reply.into_inner()),
                 Err(status) if self.renews_login(status.message(), &mut logins) => {}
                 Err(status) if is_repeatable && self.retries(&status, deadline) => {
+                    failures.insert(endpoint, reason(&status));
                     self.leave(&status);
                     sleep(RETRY_INTERVAL).await;
                 }
@@ -192,11 +205,13 @@ impl FailoverClient {
         self.options.is_patient && is_lost(status) && Instant::now() < deadline
     }
 
-    fn timed_out(&self, endpoint: &str, action: &str) -> CallError {
+    fn timed_out(&self, endpoint: &str, action: &str, failures: &Failures) -> CallError {
         let limit = duration(self.options.command_timeout);
+        let earlier = failures.get(endpoint).filter(|reason| reason.ends_with(AWAITS_QUORUM));
+        let earlier = earlier.map(|reason| format!(" ({reason})")).unwrap_or_default();
         CallError::new(
             CallFault::TimedOut,
-            format!("{endpoint} did not answer the {action} within {limit}"),
+            format!("{endpoint} did not answer the {action} within {limit}{earlier}"),
         )
     }
 
@@ -216,28 +231,41 @@ impl FailoverClient {
     /// # Errors
     /// If no endpoint answers before the deadline, or the login is refused.
     pub(crate) async fn connect(&self, deadline: Instant) -> Result<Connection, CallError> {
+        self.connect_after(&mut Failures::new(), deadline).await
+    }
+
+    async fn connect_after(
+        &self,
+        failures: &mut Failures,
+        deadline: Instant,
+    ) -> Result<Connection, CallError> {
         let failure = loop {
-            let member = self.dial(deadline).await?;
+            let member = self.dial(failures, deadline).await?;
             match timeout_at(deadline, member.log_in()).await {
                 Ok(Ok(())) => return Ok(member),
                 Ok(Err(status)) if self.retries(&status, deadline) => {
+                    failures.insert(member.endpoint.clone(), reason(&status));
                     self.leave(&status);
                     sleep(RETRY_INTERVAL).await;
                 }
                 Ok(Err(status)) => break self.give_up(&member.endpoint, "login", &status),
-                Err(_) => break self.timed_out(&member.endpoint, "login"),
+                Err(_) => break self.timed_out(&member.endpoint, "login", failures),
             }
         };
         Err(CallError { is_login: true, ..failure })
     }
 
     /// Returns the connection in use, or connects to the next endpoint that answers.
-    async fn dial(&self, deadline: Instant) -> Result<Connection, CallError> {
+    async fn dial(
+        &self,
+        failures: &mut Failures,
+        deadline: Instant,
+    ) -> Result<Connection, CallError> {
         if let Some(connection) = &*self.connection.borrow() {
             return Ok(connection.clone());
         }
         let endpoints = &self.options.endpoints;
-        let (mut is_waiting, mut earlier) = (false, None);
+        let mut is_waiting = false;
         loop {
             let mut reasons = Vec::new();
             for _ in endpoints {
@@ -254,7 +282,11 @@ impl FailoverClient {
                     }
                     Err(reason) => {
                         self.say(&format!("cannot connect to {endpoint}: {reason}"));
-                        reasons.push(format!("{endpoint}: {reason}"));
+                        let is_cut_short = Instant::now() >= deadline;
+                        if !(is_cut_short && failures.contains_key(endpoint)) {
+                            failures.insert(endpoint.clone(), reason);
+                        }
+                        reasons.push(format!("{endpoint}: {}", failures[endpoint]));
                         self.next.set(self.next.get() + 1);
                     }
                 }
@@ -264,8 +296,6 @@ impl FailoverClient {
                 return Err(CallError::new(CallFault::Unreachable, reasons));
             }
             if Instant::now() + RETRY_INTERVAL >= deadline {
-                // The deadline may have cut this round short, which would hide the real reasons.
-                let reasons = earlier.unwrap_or(reasons);
                 let limit = duration(self.options.command_timeout);
                 let reason = format!("no endpoint answered within {limit} ({reasons})");
                 return Err(CallError::new(CallFault::Unreachable, reason));
@@ -274,7 +304,6 @@ impl FailoverClient {
                 say(&format!("Warning: waiting until an endpoint answers ({reasons})"));
                 is_waiting = true;
             }
-            earlier = Some(reasons);
             sleep(RETRY_INTERVAL).await;
         }
     }
@@ -297,7 +326,7 @@ impl FailoverClient {
 /// Whether the cluster may still apply a request that has failed with `status`.
 fn has_unknown_outcome(status: &Status) -> bool {
     let is_unanswered = is_lost(status) || status.code() == Code::DeadlineExceeded;
-    is_unanswered && status.message() != UNHEALTHY
+    is_unanswered && ![UNHEALTHY, NOT_READY].contains(&status.message())
 }
 
 fn say(line: &str) {

@@ -27,8 +27,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use super::connection::reason;
 use super::{Connection, Credentials, is_lost};
-use crate::telemetry::status_reason;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -334,11 +334,7 @@ impl Member {
     }
 
     fn explain(&self, status: &Status) -> String {
-        if self.has_responded.get() {
-            status_reason(status)
-        } else {
-            self.connection.explain(status)
-        }
+        if self.has_responded.get() { reason(status) } else { self.connection.explain(status) }
     }
 }
 
@@ -350,7 +346,7 @@ fn now_ms() -> i64 {
 impl Watch {
     /// Loses no response if it is cancelled.
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, String> {
-        let response = self.responses.message().await.map_err(|status| status_reason(&status))?;
+        let response = self.responses.message().await.map_err(|status| reason(&status))?;
         response.ok_or_else(|| "the member ended the watch".to_owned())
     }
 }

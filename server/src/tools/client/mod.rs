@@ -15,7 +15,9 @@ pub(crate) mod load;
 mod member;
 pub(crate) mod usage;
 
-pub(crate) use connection::{ConnectError, Connection, Service, is_lost, or_unsupported};
+pub(crate) use connection::{
+    AWAITS_QUORUM, ConnectError, Connection, Service, is_lost, or_unsupported,
+};
 pub(crate) use credentials::{Credentials, Login, NO_USER, token_header};
 pub(crate) use failover::{
     CallError, CallFault, DialOptions, FailoverClient, RETRY_INTERVAL, UNLIMITED,
