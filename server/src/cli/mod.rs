@@ -70,6 +70,12 @@ fn with_better_hint(mut error: clap::Error) -> clap::Error {
         _ => String::new(),
     };
     let (flag, subcommand) = (text(ContextKind::InvalidArg), text(ContextKind::InvalidSubcommand));
+    if matches!(subcommand.as_str(), "gateway" | "grpc-proxy") {
+        let text = format!(
+            "Quorate has no `{subcommand}`; run `etcd {subcommand}` with etcd's own binary, which works with Quorate\n"
+        );
+        return clap::Error::raw(error.kind(), text);
+    }
     if let Some((_, ours)) = FOREIGN_FLAGS.iter().find(|(theirs, _)| *theirs == flag) {
         error.insert(ContextKind::SuggestedArg, ContextValue::String((*ours).to_owned()));
     }

@@ -42,6 +42,7 @@ mod membership;
 mod memory;
 mod metrics;
 mod migration;
+mod mistakes;
 mod newer_version;
 mod object_storage;
 mod pieces;

@@ -401,7 +401,7 @@ fn role() -> Command {
 }
 
 fn check() -> Command {
-    group("check", "Measures the cluster").subcommand(
+    group("check", "Measures the cluster").subcommand(missing("datascale")).subcommand(
         Command::new("perf")
             .about("Writes for a minute, and tells whether the cluster keeps up")
             .args([

@@ -1,5 +1,7 @@
 //! `member` and `move-leader`: lists and changes the members of a cluster.
 
+use std::net::IpAddr;
+
 use clap::ArgMatches;
 use prost::Message as _;
 use quorate_proto::etcdserverpb::{
@@ -8,12 +10,13 @@ use quorate_proto::etcdserverpb::{
     MoveLeaderResponse, ResponseHeader, StatusRequest,
 };
 
-use super::args::{is_set, text, words};
+use super::args::{is_set, text, warn, words};
 use super::client::{Client, Connection};
 use super::encode::Json;
 use super::kv::is_serializable;
 use super::output::{self, Format, Reply, Table, Text, WITHOUT_FIELDS};
 use super::{Failure, hex_id};
+use crate::config::host_of;
 
 pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
     let (name, args) = args.subcommand().expect("clap requires a subcommand");
@@ -54,6 +57,16 @@ async fn add(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
     let call = async |member: Connection| member.cluster().member_add(request.clone()).await;
     let reply = client.call_once("member add", call).await?;
     let added = reply.member.clone().unwrap_or_default();
+    if !has_only_loopback_urls(&added) {
+        for local in reply.members.iter().filter(|member| has_only_loopback_urls(member)) {
+            warn(&format!(
+                "member {id:x} has the peer URL {}, which a member on another host cannot reach; let it listen on \
+                 another address, and run `member update {id:x} --peer-urls URL`",
+                local.peer_ur_ls.join(","),
+                id = local.id,
+            ));
+        }
+    }
     let role = if added.is_learner { " as learner " } else { " " };
     let cluster = reply.header.map_or(0, |header| header.cluster_id);
     let peers: Vec<String> = reply
@@ -76,6 +89,14 @@ async fn add(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
     );
     let (header, member, members) = (reply.header, reply.member, reply.members);
     output.print(&Changed { text, header, member, members })
+}
+
+/// A member that was started or restored without `--initial-advertise-peer-urls` has only `http://localhost:2380`.
+fn has_only_loopback_urls(member: &Member) -> bool {
+    let is_loopback =
+        |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    // A Unix socket has no host, and is local too.
+    member.peer_ur_ls.iter().all(|url| host_of(url).is_none_or(is_loopback))
 }
 
 /// Removes, updates or promotes a member.
@@ -297,5 +318,19 @@ mod tests {
     fn peer_urls_need_a_scheme() {
         assert!(checked_url("http://a:2380").is_ok());
         assert!(checked_url("a:2380").is_err());
+    }
+
+    #[test]
+    fn member_with_one_outside_url_is_reachable() {
+        for (urls, is_local) in [
+            ("http://localhost:2380", true),
+            ("https://127.0.0.2:2380,http://[::1]:2380,unix://a:1", true),
+            ("http://localhost:2380,http://10.0.0.1:2380", false),
+            ("http://a:2380", false),
+        ] {
+            let peer_ur_ls = urls.split(',').map(str::to_owned).collect();
+            let member = Member { peer_ur_ls, ..Member::default() };
+            assert_eq!(has_only_loopback_urls(&member), is_local, "{urls}");
+        }
     }
 }

@@ -180,6 +180,10 @@ async fn dispatch(program: &str, matches: &ArgMatches, options: Options) -> Resu
     if let Some((_, reason)) = MISSING.iter().find(|(missing, _)| *missing == name) {
         return Err(Failure::new(Failure::FEATURE, format!("{name}: {reason}")));
     }
+    if let ("check", Some("datascale")) = (name, args.subcommand_name()) {
+        let reason = "Quorate has no `check datascale`; run it with etcd's own `etcdctl` binary, which works with Quorate";
+        return Err(Failure::new(Failure::ERROR, reason));
+    }
     // These commands of etcdctl 3.5 read only a file, so they need neither an endpoint nor a password.
     if let ("snapshot", Some((name @ ("restore" | "status"), args))) = (name, args.subcommand()) {
         return etcdutl::run_snapshot(name, args, etcdutl::Columns::OfEtcdctl).await;
