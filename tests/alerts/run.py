@@ -293,6 +293,20 @@ def expiring_certificate_raises_its_alert(sandbox: Sandbox, binary: str) -> None
     site.wait_for_alerts()
 
 
+def foreign_ca_raises_its_alert(sandbox: Sandbox, binary: str) -> None:
+    site = Site(sandbox, binary)
+    sandbox.check(binary, "certs", "--dir=foreign", f"--member=a={LOOPBACK}")
+    member = site.members[0]
+    call = [binary, "ctl", f"--endpoints={member.peer_url}", "--command-timeout=1s", "endpoint", "status"]
+
+    # This caller trusts another CA than the member's, as every caller does after a renewal with new CAs.
+    sandbox.run(*call, "--cacert=foreign/peer-ca.crt")
+    site.wait_for_alerts("QuorateHandshakesFailing")
+
+    sandbox.run(*call, "--cacert=certs/peer-ca.crt", "--cert=certs/b-peer.crt", "--key=certs/b-peer.key")
+    site.wait_for_alerts()
+
+
 SCENARIOS: dict[str, Callable[[Sandbox, str], None]] = {
     "healthy": healthy_cluster_raises_no_alert,
     "commits": only_slow_disk_raises_commit_alerts,
@@ -300,6 +314,7 @@ SCENARIOS: dict[str, Callable[[Sandbox, str], None]] = {
     "full": full_store_raises_its_alerts,
     "archiver": stopped_archiver_raises_its_alert,
     "certificate": expiring_certificate_raises_its_alert,
+    "handshakes": foreign_ca_raises_its_alert,
 }
 
 
