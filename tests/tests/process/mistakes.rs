@@ -112,6 +112,46 @@ fn lone_member_says_that_it_waits_for_a_quorum() -> Outcome {
 }
 
 #[test]
+fn failed_save_of_a_lone_member_gives_commands_that_work() -> Outcome {
+    let mut cluster = after_power_cut()?;
+    let all = cluster.urls().join(",");
+    let file = cluster[0].folder().join("saved.db").display().to_string();
+    let mut advice = String::new();
+    for command in
+        ["snapshot save", "snapshot save --user=a:b", "ctl snapshot save --command-timeout=20s"]
+    {
+        let ended = run(&all, &format!("{command} {file}"))?;
+        ensure!(ended.code != Some(0) && ended.out.is_empty(), "{command}: {ended:?}");
+        ensure!(ended.errors.trim_end().ends_with(AWAITS_QUORUM), "{command}: {ended:?}");
+        let line = ended.errors.lines().find_map(|line| line.trim().strip_prefix("quorate "));
+        advice = line.context("the error gives a command")?.to_owned();
+    }
+
+    cluster.terminate(0)?;
+    let data_dir = cluster[0].data_dir().display().to_string();
+    let saved =
+        output(&all, &advice.replace("saved.db", &file).replace("/var/lib/quorate", &data_dir))?;
+    ensure!(saved.contains("keys: 1,"), "{saved}");
+    Ok(())
+}
+
+#[test]
+fn save_says_when_it_starts_an_archive() -> Outcome {
+    let server = Server::start(&quorate())?;
+    let folder = server.folder().display();
+    std::fs::create_dir(server.folder().join("empty"))?;
+    let saves = [("archive", true), ("archive", false), ("archve", true), ("empty", true)];
+    for (number, (archive, is_new)) in saves.into_iter().enumerate() {
+        let flags = format!("--archive {folder}/{archive} --result {folder}/result");
+        let ended = run(&server.url(), &format!("snapshot save {folder}/{number}.db {flags}"))?;
+        ensure!(ended.code == Some(0) && ended.out.lines().count() == 1, "{ended:?}");
+        ensure!(ended.errors.contains("starts a new archive") == is_new, "{number}: {ended:?}");
+        ensure!(!std::fs::read_to_string(server.folder().join("result"))?.contains("archive"));
+    }
+    Ok(())
+}
+
+#[test]
 fn cluster_from_the_migration_page_takes_a_member() -> Outcome {
     let page = include_str!("../../../docs/migration.md");
     let (_, section) = page.split_once("## By snapshot").context("the page has the section")?;

@@ -25,7 +25,7 @@ use futures_util::future::LocalBoxFuture;
 use quorate_transport::Connector;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::terminal::Progress;
+use super::terminal::{Progress, warn};
 use crate::storage::backup::{Download, Image};
 use crate::storage::os_fs::open_read_only;
 use crate::tools::backup::commands::error::{CommandError, SnapshotError, failed};
@@ -33,7 +33,8 @@ use crate::tools::backup::commands::{Origin, RunningCluster};
 use crate::tools::backup::location::LocalFile;
 use crate::tools::backup::saved_revision;
 use crate::tools::client::{
-    CALL_TIMEOUT, Credentials, Member, TransferEvent, TransferFault, Unconfirmed, split_endpoints,
+    AWAITS_QUORUM, CALL_TIMEOUT, Credentials, Member, TransferEvent, TransferFault, Unconfirmed,
+    split_endpoints,
 };
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
@@ -75,7 +76,7 @@ struct Search<'a> {
     patience: Duration,
     /// The highest revision that a quorum has confirmed.
     confirmed: i64,
-    /// The last endpoint that has failed, and its reason.
+    /// The endpoint whose failure is reported, and its reason.
     failure: Option<(&'a str, String)>,
 }
 
@@ -149,7 +150,27 @@ impl<'a> Search<'a> {
             }
         }
         let (endpoint, reason) = self.failure.unwrap_or(("", "no endpoint is given".to_owned()));
+        if reason.ends_with(AWAITS_QUORUM) {
+            // The error goes into a Job's report, where these commands would not apply.
+            warn(&format!(
+                "{endpoint} sends no snapshot until enough other members are back. To save its data now, run these \
+                 commands on its host, with its own --data-dir and any --wal-dir:\n  \
+                 systemctl stop quorate\n  \
+                 quorate snapshot save saved.db --data-dir /var/lib/quorate\n  \
+                 systemctl start quorate"
+            ));
+        }
         Err(SnapshotError::Endpoint { endpoint: endpoint.to_owned(), reason }.into())
+    }
+
+    /// Records a failure. Without a quorum, a member that waits for one has data to save, so the failures of members that
+    /// are down or less advanced must not hide it.
+    fn fail(&mut self, endpoint: &'a str, reason: String) {
+        let awaits_quorum =
+            |(other, known): &(&str, String)| *other != endpoint && known.ends_with(AWAITS_QUORUM);
+        if self.confirmed > 0 || !self.failure.as_ref().is_some_and(awaits_quorum) {
+            self.failure = Some((endpoint, reason));
+        }
     }
 
     /// Connects, logs in and asks for the member's state. Records a failure.
@@ -172,7 +193,7 @@ impl<'a> Search<'a> {
         let limit = 2 * self.patience;
         let reached: Result<_, String> =
             timeout(limit, asking).await.unwrap_or_else(|_| Err(silent_for(limit)));
-        reached.map_err(|reason| self.failure = Some((endpoint, reason))).ok()
+        reached.map_err(|reason| self.fail(endpoint, reason)).ok()
     }
 
     async fn confirm(&self, candidate: &Candidate<'_>) -> Result<i64, Unconfirmed> {
@@ -210,7 +231,7 @@ impl<'a> Search<'a> {
                 defect
             }
         };
-        self.failure = Some((candidate.endpoint, reason));
+        self.fail(candidate.endpoint, reason);
         Ok(None)
     }
 

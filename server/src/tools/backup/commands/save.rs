@@ -257,6 +257,12 @@ impl Save<'_> {
                 BaseName { time_ms, identity, cluster, timeline, is_saved: true, may_be_stale };
             let relative = archive.relative(place).map_err(archive_failed("use", archive))?;
             let link = Link::new(relative, &image, part.path())?;
+            // The first save of every archive gets here too, so the report gets no warning.
+            if seen.is_ok() && highest.is_none() {
+                self.host.warn(&format!(
+                    "this save starts a new archive at {archive}; if you meant an existing one, check --archive"
+                ));
+            }
             base = Some(seen.map(|seen| PendingBase { name, link, seen }));
         }
         let provenance = origin.as_ref().map(|origin| provenance(origin, owner, identity));
