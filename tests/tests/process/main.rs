@@ -43,6 +43,7 @@ mod membership;
 mod memory;
 mod metrics;
 mod migration;
+mod mistakes;
 mod newer_version;
 mod object_storage;
 mod pieces;
@@ -68,6 +69,7 @@ mod top;
 mod traces;
 mod undelete;
 mod undo_checks;
+mod undo_near_quota;
 mod usage;
 mod writeback;
 
