@@ -22,6 +22,7 @@ simulations=(
   "100 --members 3,5 --locks"
   "100 --members 3,5 --recover"
   "80 --members 3,5 --slow-disks"
+  "220 --members 1,3,5 --full-store"
   "200 --members 3,5 --damage"
   "200 --members 3,5 --mixed"
   "60 --sweep"

@@ -39,6 +39,7 @@
 //! - **The member**: it exits only because of its disk, starts again, remembers its vote, uses its index file, and
 //!   reports its true sizes.
 //! - **The cluster**: each term has one leader, and equal logs give equal states.
+//! - **A full store**: with early compaction, history causes no NOSPACE. See `cluster/full_store`.
 //! - **Progress**: once the faults are over, a connected quorum serves again without help. See `cluster/progress.rs`.
 //!
 //! Two more tools check the simulator itself. [`coverage`] counts which fault has hit which activity, and a possible

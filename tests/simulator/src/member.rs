@@ -177,6 +177,11 @@ impl Member {
         &self.plan
     }
 
+    /// Returns the settings of the next process.
+    pub(crate) fn plan_mut(&mut self) -> &mut MemberPlan {
+        &mut self.plan
+    }
+
     pub(crate) fn disk(&self) -> &SimFs {
         &self.disk
     }
@@ -234,7 +239,10 @@ impl Member {
             Ok(assembled) => assembled,
             Err(error) => return Ok(Err(Exit::from(&error))),
         };
-        let Assembled { handle, worker: flusher, data_dir, core } = assembled;
+        let Assembled { handle, worker: flusher, data_dir, mut core } = assembled;
+        if let Some(limits) = self.plan.space_limits(LIMITS.request_bytes_max) {
+            core.compact_when_full(limits);
+        }
         if self.plan.compares_disks {
             let latency = self.disk.latency();
             handle.disks().start(move || latency.total());

@@ -67,6 +67,16 @@ fn slow_disk_does_not_slow_other_members() {
     assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
 }
 
+#[test]
+fn history_never_stops_a_cluster() {
+    let options = Options { members: 3, ..Options::default() };
+    // Eleven seeds in a row play all situations.
+    let seeds = if is_long() { 11 } else { 3 };
+    let run = |seed| (cluster::full_store::SCENARIO.run_seed)(seed, &options);
+    let summary = run_all(5, seeds, &run, &|_| {});
+    assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
+}
+
 /// These scenarios need the panic hook of the command.
 #[test]
 fn damaged_pages_give_no_other_data() {

@@ -40,6 +40,8 @@ Examples:
   simulate --members 3 --recover  asks a member to leave its cluster, with and without a lost majority
   simulate --members 3 --slow-disks
                                   slows disks down, and checks who leads and who sheds clients
+  simulate --members 1,3,5 --full-store
+                                  floods a small quota, and checks that history never stops the cluster
   simulate --members 3 --damage   damages pages of state stores, and checks their repair
   simulate --members 3,5 --mixed --seconds 600
                                   draws all faults together, for ten minutes
@@ -78,6 +80,9 @@ struct Arguments {
     /// Run the scenario of slow disks. It needs at least three members
     #[arg(long, group = "scenario")]
     slow_disks: bool,
+    /// Run the scenario of floods that meet a small quota, with early compaction
+    #[arg(long, group = "scenario")]
+    full_store: bool,
     /// Run the scenario of damaged state stores. It needs at least three members
     #[arg(long, group = "scenario")]
     damage: bool,
@@ -131,6 +136,7 @@ impl Simulation {
             _ if arguments.recover => (survivor::SCENARIO, " --recover"),
             _ if arguments.archive => (archive::SCENARIO, " --archive"),
             _ if arguments.slow_disks => (cluster::slow_disks::SCENARIO, " --slow-disks"),
+            _ if arguments.full_store => (cluster::full_store::SCENARIO, " --full-store"),
             _ if arguments.damage => (cluster::repairs::SCENARIO, " --damage"),
             _ if arguments.mixed => (cluster::mixed::SCENARIO, " --mixed"),
             _ if arguments.sweep => (sweep::SCENARIO, SWEEP_OPTION),

@@ -240,6 +240,10 @@ async fn wait_for_read_index(handle: &Handle) -> Result<(), Status> {
 pub(crate) type PendingCalls = Tasks<Call, Answer>;
 
 impl PendingCalls {
+    pub(crate) fn has_request(&self, id: RequestId) -> bool {
+        self.all().any(|call| matches!(call, Call::Request(other, _) if *other == id))
+    }
+
     /// Returns whether a read is between two of its steps.
     pub(crate) fn is_reading(&self) -> bool {
         let reads =

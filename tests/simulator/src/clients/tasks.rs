@@ -42,6 +42,11 @@ impl<K, T> Tasks<K, T> {
         self.tasks.iter().any(|task| task.wake_flag.is_set())
     }
 
+    /// Returns what the futures are about.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &K> {
+        self.tasks.iter().map(|task| &task.about)
+    }
+
     /// Returns what the futures are about that were polled at least once.
     pub(crate) fn begun(&self) -> impl Iterator<Item = &K> {
         self.tasks.iter().filter(|task| task.has_begun).map(|task| &task.about)

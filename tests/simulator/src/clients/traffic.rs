@@ -1,5 +1,6 @@
 //! The requests of all clients, and the checks of the answers.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use quorate_proto::etcdserverpb::{
@@ -62,6 +63,12 @@ pub(crate) struct Traffic {
     /// Refused requests, which clients send again before any other, to the member whose turn it is.
     refused: Vec<Request>,
     pub(crate) refusals_total: u64,
+    /// The writes and grants that were refused for lack of space.
+    pub(crate) no_space_total: u64,
+    /// A person frees space after some of those refusals.
+    pub(crate) has_operator: bool,
+    /// The revisions at which clients have asked for compactions.
+    pub(crate) asked_compactions: BTreeSet<i64>,
     last_id: RequestId,
     pub(crate) leases: LeaseClients,
     pub(crate) latencies: Latencies,
@@ -78,6 +85,9 @@ impl Traffic {
             urgent: Vec::new(),
             refused: Vec::new(),
             refusals_total: 0,
+            no_space_total: 0,
+            has_operator: true,
+            asked_compactions: BTreeSet::new(),
             last_id: 0,
             leases: LeaseClients::default(),
             latencies: Latencies::default(),
@@ -126,6 +136,16 @@ impl Traffic {
         self.send_by(member, calls, all_keys(0), ReadPath::Repeatable)
     }
 
+    /// Sends a request that the scenario has chosen, and returns its ID.
+    pub(crate) fn send_request(
+        &mut self,
+        member: &RunningMember,
+        calls: &mut PendingCalls,
+        request: Request,
+    ) -> Result<RequestId, Violation> {
+        self.send_by(member, calls, request, ReadPath::Unary).map(|()| self.last_id)
+    }
+
     pub(super) fn send_by(
         &mut self,
         member: &RunningMember,
@@ -134,6 +154,9 @@ impl Traffic {
         path: ReadPath,
     ) -> Result<(), Violation> {
         let id = self.sent(member, &request)?;
+        if let Request::Compact(compaction) = &request {
+            self.asked_compactions.insert(compaction.revision);
+        }
         self.leases.request_sent(id, &request);
         self.latencies.sent(id, &request, member.handle.status().member_id.load(Ordering::Relaxed));
         call(member, calls, Call::Request(id, request), path);
@@ -206,12 +229,15 @@ impl Traffic {
         calls: &mut PendingCalls,
         (call, answer): (Call, Answer),
     ) -> Result<(), Violation> {
+        let error = answer.as_ref().err().and_then(error_kind);
+        self.no_space_total +=
+            u64::from(matches!(error, Some(ErrorKind::NotExecuted { no_space: true })));
         match call {
             Call::Request(id, request) => match answer {
                 Ok(success) => self.succeeded(id, &request, &success),
                 Err(status) => {
                     let no_space = self.failed(id, &request, &status)?;
-                    if no_space && self.rng.one_in(3) {
+                    if no_space && self.has_operator && self.rng.one_in(3) {
                         self.free_space(member, calls);
                     }
                     if status.message() == REPEAT_ELSEWHERE {

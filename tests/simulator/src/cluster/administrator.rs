@@ -193,6 +193,7 @@ impl Run {
         let plan = MemberPlan {
             auto_compaction: plan.auto_compaction,
             quota_bytes: plan.quota_bytes,
+            when_full: plan.when_full,
             ..MemberPlan::draw(&mut self.rng)
         };
         self.add_machine(Vec::new(), plan, 100)

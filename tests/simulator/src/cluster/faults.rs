@@ -90,6 +90,12 @@ impl FaultPlan {
         Self { one_in, lost_disks: false, copies: false, members: false, ..self }
     }
 
+    /// Returns the faults beside the floods of a full store. Copies of disks would ignore later changes of the settings.
+    pub(super) fn with_floods(self) -> Self {
+        let one_in = Some(self.one_in.unwrap_or(1000));
+        Self { one_in, copies: false, cancels: true, rolling_restarts: self.crashes, ..self }
+    }
+
     /// Adds disks that become slow and fast. Faults are rarer then, so that members have the time to react.
     pub(super) fn with_slow_disks(self) -> Self {
         Self { slow_disks: true, one_in: Some(2 * self.one_in.unwrap_or(1000)), ..self }

@@ -12,6 +12,7 @@ mod copies;
 mod donors;
 mod failover;
 mod faults;
+pub mod full_store;
 mod machine;
 pub mod mixed;
 mod monitors;

@@ -6,6 +6,7 @@ use quorate_server::member::runtime::handle::Handle;
 use super::administrator::Administrator;
 use super::copies::{Copies, ask_witness};
 use super::donors::Pull;
+use super::full_store::{self, FullStore};
 use super::machine::Machine;
 use super::repairs::Repairs;
 use super::transfer::Transfer;
@@ -54,6 +55,7 @@ pub(super) struct Run {
     /// The position of the machine that a rolling restart stops next.
     pub(super) roll: Option<usize>,
     pub(super) users: Option<Users>,
+    pub(super) full_store: Option<FullStore>,
     pub(super) root_token: RootToken,
     pub(super) rng: Rng,
     pub(super) now_us: u64,
@@ -82,6 +84,7 @@ impl Run {
             faults: plan.faults,
             roll: None,
             users: None,
+            full_store: None,
             root_token: RootToken::default(),
             rng: rng.fork(),
             now_us: 0,
@@ -104,6 +107,7 @@ impl Run {
         let id = self.machines.len() as u64 + 1;
         let has_slow_disks = plan.compares_disks || self.faults.slow_disks;
         let plan = if has_slow_disks { slow_disks::adapt(plan) } else { plan };
+        let plan = if plan.when_full.is_some() { full_store::adapt(plan) } else { plan };
         let disk = SimFs::new(self.rng.next_u64());
         let mut member = Member::new((id, initial), disk, plan, self.network.clone());
         member.root_token = self.root_token.clone();
@@ -121,6 +125,13 @@ impl Run {
     /// Runs until all requests are sent. Then all faults end, and the cluster has to serve. Finally all members stop
     /// in order and start once more.
     pub(super) fn run(&mut self, requests: u64) -> Result<(), Violation> {
+        self.suffer_faults(requests)?;
+        self.recover()?;
+        self.compare_and_restart()
+    }
+
+    /// Runs with faults until so many requests are sent.
+    pub(super) fn suffer_faults(&mut self, requests: u64) -> Result<(), Violation> {
         let mut turns = 0;
         while !self.traffic.is_sent(requests) && turns < FAULTY_TURNS_MAX {
             turns += 1;
@@ -130,15 +141,25 @@ impl Run {
             if self.rng.one_in(TURNS_PER_CALM_SPELL) {
                 self.calm_spell()?;
             }
-            self.turn(true)?;
+            let may_send = self.may_send_beside_floods();
+            self.turn(may_send)?;
             self.turn_of_users()?;
         }
+        Ok(())
+    }
+
+    /// Ends all faults, and runs until the cluster has answered every request.
+    pub(super) fn recover(&mut self) -> Result<(), Violation> {
         self.users = None;
         self.calm_spell()?;
         self.end_faults();
         self.demand_progress(Vec::new())?;
         self.settle()?;
-        self.repair_all()?;
+        self.repair_all()
+    }
+
+    /// Compares the members of a recovered cluster, before and after a restart.
+    pub(super) fn compare_and_restart(&mut self) -> Result<(), Violation> {
         self.compare_all()?;
         self.expire_leases()?;
         for at in 0..self.machines.len() {
@@ -154,12 +175,13 @@ impl Run {
             (0..self.machines.len()).filter(|at| !self.machines[*at].is_off).collect();
         let elapsed_us = self.rng.below(2 * TURN_US / used.len() as u64);
         self.pass(elapsed_us);
+        self.turn_of_floods()?;
         if self.rng.percent(50)
             && let Some(packet) = self.network.take_arrived()
         {
             return self.deliver(packet);
         }
-        if !self.transfers.is_empty() && self.rng.percent(10) {
+        if !self.transfers.is_empty() && !self.holds_transfers() && self.rng.percent(10) {
             self.advance_transfer();
             return Ok(());
         }
@@ -322,6 +344,11 @@ impl Run {
         Transfer::failed((from, to), &mut self.machines, self.now_us)
     }
 
+    /// Returns whether the state of any member is on its way to another one.
+    pub(super) fn is_sending_state(&self) -> bool {
+        self.transfers.iter().any(|transfer| transfer.occupies(transfer.to))
+    }
+
     /// Sends the next part of a state.
     fn advance_transfer(&mut self) {
         let mut transfer = self.transfers.swap_remove(self.rng.index(self.transfers.len()));
@@ -396,7 +423,10 @@ impl Run {
         let end = self.machines[at].turn(turn, self.now_us, &mut self.traffic)?;
         match end {
             Some(end) => self.take_own_end(at, end),
-            None if matches!(turn, Turn::Owner | Turn::Tick) => self.compare(at),
+            None if matches!(turn, Turn::Owner | Turn::Tick) => {
+                self.compare(at)?;
+                self.check_promise()
+            }
             None => Ok(()),
         }
     }

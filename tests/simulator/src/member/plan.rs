@@ -1,8 +1,12 @@
 //! The settings of a simulated member: all sizes are small, so that few requests reach every mechanism.
 
-use quorate_server::logic::replica::{AutoCompaction, FlushLimits, LogLimits};
+use quorate_server::logic::replica::{AutoCompaction, FlushLimits, LogLimits, SpaceLimits};
 
 use quorate_seeds::Rng;
+
+/// The simulated counterparts of the 4 KiB up to which a write is small, and of the 32 MiB for the writes in flight.
+const SMALL_WRITE_BYTES: u64 = 700;
+pub(crate) const EXCESS_BYTES: u64 = 30_000;
 
 #[derive(Clone, Debug)]
 pub(crate) struct MemberPlan {
@@ -16,10 +20,18 @@ pub(crate) struct MemberPlan {
     pub(crate) fragment_bytes: usize,
     pub(crate) watch_log_bytes: usize,
     pub(crate) quota_bytes: Option<u64>,
+    /// Set in a cluster of which any member may have `--quorate-compact-when-full`.
+    pub(crate) when_full: Option<WhenFull>,
     pub(crate) auto_compaction: AutoCompaction,
     /// The interval of lease checkpoints.
     pub(crate) lease_checkpoint_ms: Option<u64>,
     pub(crate) compares_disks: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WhenFull {
+    Compacts,
+    Refuses,
 }
 
 #[derive(Clone, Debug)]
@@ -49,6 +61,7 @@ impl MemberPlan {
             fragment_bytes: *rng.pick(&[100, 600, 1 << 20]),
             watch_log_bytes: *rng.pick(&[400, 3000, 1 << 20]),
             quota_bytes: rng.one_in(4).then_some(30_000),
+            when_full: None,
             auto_compaction: match rng.below(6) {
                 0 => AutoCompaction::Revision { retention: 15, interval_ticks: 8 },
                 1 => AutoCompaction::Periodic { retention_ticks: 20, hour_ticks: 1000 },
@@ -57,6 +70,21 @@ impl MemberPlan {
             lease_checkpoint_ms: *rng.pick(&[None, Some(2000), Some(5000)]),
             compares_disks: false,
         }
+    }
+
+    /// Returns the limits of `--quorate-compact-when-full`, if the member has that setting.
+    pub(crate) fn space_limits(&self, request_bytes_max: usize) -> Option<SpaceLimits> {
+        let quota_bytes =
+            self.quota_bytes.filter(|_| self.when_full == Some(WhenFull::Compacts))?;
+        let mut limits = SpaceLimits::new(quota_bytes, request_bytes_max as u64);
+        limits.small_write_bytes = SMALL_WRITE_BYTES;
+        limits.excess_bytes = EXCESS_BYTES;
+        Some(limits)
+    }
+
+    /// Returns whether the cluster may compact without a client's request.
+    pub(crate) fn compacts_unasked(&self) -> bool {
+        self.auto_compaction != AutoCompaction::Off || self.when_full.is_some()
     }
 
     /// Returns the same small settings for every seed of `crashpoints`.
@@ -85,7 +113,7 @@ impl MemberPlan {
     }
 }
 
-fn log_limits(bytes: usize) -> LogLimits {
+pub(crate) fn log_limits(bytes: usize) -> LogLimits {
     LogLimits { lone_bytes: bytes / 4, cluster_bytes: bytes, sending_bytes: 4 * bytes }
 }
 

@@ -20,6 +20,7 @@
 mod check;
 mod hash;
 mod range;
+pub(crate) mod sizes;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet};

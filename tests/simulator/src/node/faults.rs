@@ -138,6 +138,11 @@ impl Node {
         self.count_fault(process, Fault::SlowDisk, record);
     }
 
+    /// Stops the flusher until [`Node::repair`].
+    pub(crate) fn stall_flusher(&mut self) {
+        self.faults.flusher_delay = u64::MAX;
+    }
+
     /// Pauses the owner thread for so many turns.
     pub(crate) fn pause(&mut self, process: &mut RunningMember, turns: u64, record: &mut Record) {
         self.faults.owner_delay = turns;

@@ -6,7 +6,7 @@ pub(crate) mod damage;
 pub(crate) mod faults;
 
 use quorate_server::logic::mvcc::read::PIN_MS_MAX;
-use quorate_server::logic::replica::{AutoCompaction, Fatal};
+use quorate_server::logic::replica::Fatal;
 use quorate_server::member::runtime::RunError;
 use quorate_server::member::runtime::repair::{End, Monitor};
 use quorate_server::storage::flusher::Step;
@@ -347,6 +347,10 @@ impl Node {
         self.observe_compaction(process, traffic)?;
         let has_alarm = !process.handle.alarms().is_empty();
         self.watches.may_be_full |= has_alarm || self.member.plan().quota_bytes.is_some();
+        if self.member.plan().when_full.is_some() {
+            // A delayed compaction lets this store exceed its quota. The scenario of a full store has its own bounds.
+            return Ok(None);
+        }
         // In a cluster, each member admits writes by its own size, which may lag.
         let slack_bytes = if self.monitor.is_some() { 100_000 } else { 0 };
         let quota_bytes =
@@ -375,9 +379,7 @@ impl Node {
         traffic: &mut Traffic,
     ) -> Result<(), Violation> {
         let compacted = process.revisions().compacted;
-        if self.member.plan().auto_compaction == AutoCompaction::Off
-            || compacted <= self.observed.compact_revision
-        {
+        if !self.member.plan().compacts_unasked() || compacted <= self.observed.compact_revision {
             return Ok(());
         }
         self.observed.compact_revision = compacted;

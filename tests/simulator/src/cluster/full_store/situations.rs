@@ -1,0 +1,308 @@
+//! The situations of a full store. Each begins with an empty store in a healthy cluster, and ends with its own checks.
+//! The [promise](super::promise) holds throughout, so no situation has to check that its writes succeed.
+
+use quorate_proto::etcdserverpb::CompactionRequest;
+
+use super::QUOTA_BYTES;
+use super::load::{Kind, LARGE_BYTES_MAX, SMALL_BYTES_MAX};
+use crate::clients::tasks::Tasks;
+use crate::cluster::run::Run;
+use crate::cluster::situations::SECOND_US;
+use crate::invariants::Violation;
+use crate::member::plan::log_limits;
+use crate::model::Request;
+
+type Situation = fn(&mut Run) -> Result<(), Violation>;
+
+/// The seeds take turns. The number is prime, so that each situation meets each size of a cluster.
+pub(super) const SITUATIONS: [Situation; 11] = [
+    Run::stalled_flusher,
+    Run::much_live_data,
+    Run::skewed_history,
+    Run::flood_beside_backup,
+    Run::kept_values_beside_backup,
+    Run::backup_of_leader,
+    Run::backup_of_follower,
+    Run::joining_member,
+    Run::live_data_fills_store,
+    Run::wrong_quotas,
+    Run::leader_without_setting,
+];
+
+const PERCENT: u64 = QUOTA_BYTES / 100;
+/// A write that waits for nothing takes less than this, also beside a flood.
+const PASSING_US: u64 = 3 * SECOND_US;
+/// The times for which a backup and a state transfer may delay writes, as the manual says.
+const BACKUP_DELAY_US: u64 = 10 * SECOND_US;
+const TRANSFER_DELAY_US: u64 = 4 * SECOND_US;
+/// The timeout of a request. A follower waits this long for a leader that shows no sign of compacting.
+const TIMEOUT_US: u64 = 7 * SECOND_US;
+/// The time that the cluster may need to free space, once nothing delays the compaction.
+const COMPACTION_US: u64 = 5 * SECOND_US;
+
+impl Run {
+    /// With live data just below 85 %, the compaction comes at 90 %, and a flood succeeds.
+    fn much_live_data(&mut self) -> Result<(), Violation> {
+        self.write_until(Kind::Large, |run| run.size().live_bytes > LARGE_BYTES_MAX)?;
+        self.grow_live_data(81)?;
+        self.write_until(Kind::Small, |run| {
+            run.size().used_bytes >= 90 * PERCENT || run.has_compacted()
+        })?;
+        let has_compacted = self.run_until(COMPACTION_US, Self::has_compacted)?;
+        self.demand(has_compacted, "a nearly full store is compacted")?;
+
+        // A compaction frees so little that a follower's writes wait, although the leader's store stays below the quota.
+        let leader = self.begin_backup_on(self.leader()?)?;
+        self.flood(&self.others_or_only(leader)[..1], Kind::Large, 1);
+        self.await_end_of_backup()?;
+
+        self.flood(&self.members(), Kind::Large, 2);
+        self.run_for(COMPACTION_US)
+    }
+
+    /// A few old revisions hold most of the history, so half of the revisions is not half of the bytes.
+    fn skewed_history(&mut self) -> Result<(), Violation> {
+        self.write_until(Kind::Large, |run| run.size().used_bytes >= 80 * PERCENT)?;
+        self.flood(&self.members(), Kind::Tiny, 2);
+        self.await_step("the store is compacted", Self::has_compacted)
+    }
+
+    /// While a backup delays the compaction, large writes stop at 95 %, and small ones at 100 %.
+    fn flood_beside_backup(&mut self) -> Result<(), Violation> {
+        const WRITERS: usize = 8;
+        let at = self.begin_backup_on(self.leader()?)?;
+        self.flood(&[at], Kind::Large, WRITERS);
+        self.await_step("large writes wait", |run| {
+            run.has_waited(Kind::Large, 2 * SECOND_US) || !run.load().has_backup()
+        })?;
+        // Below 90 %, writes go as long as they fit the quota together.
+        self.demand_pinned_size(QUOTA_BYTES)?;
+
+        self.flood(&[at], Kind::Small, WRITERS);
+        self.await_step("small writes wait", |run| {
+            run.has_waited(Kind::Small, 2 * SECOND_US) || !run.load().has_backup()
+        })?;
+        self.demand_pinned_size(105 * PERCENT + WRITERS as u64 * SMALL_BYTES_MAX)
+    }
+
+    /// Puts with `ignore_value` look small, but must not fill the store beyond its reserve either.
+    fn kept_values_beside_backup(&mut self) -> Result<(), Violation> {
+        let at = self.begin_backup_on(self.leader()?)?;
+        // A single client lets the store pass 90 % before its next write is judged.
+        self.flood(&[at], Kind::Large, 1);
+        self.await_step("large writes wait", |run| {
+            run.has_waited(Kind::Large, 2 * SECOND_US) || !run.load().has_backup()
+        })?;
+        self.demand_pinned_size(95 * PERCENT)?;
+
+        self.flood(&[at], Kind::KeptValue, 1);
+        self.run_for(4 * SECOND_US)?;
+        self.demand_pinned_size(QUOTA_BYTES + 2 * LARGE_BYTES_MAX)
+    }
+
+    /// The followers compact, and their floods take the leader's store beyond the quota. Its small writes still pass.
+    fn backup_of_leader(&mut self) -> Result<(), Violation> {
+        let leader = self.begin_backup_on(self.leader()?)?;
+        self.flood(&self.others_or_only(leader), Kind::Large, 1);
+        self.flood(&[leader], Kind::Paced, 1);
+        self.await_end_of_backup()?;
+        self.demand(!self.has_waited(Kind::Paced, PASSING_US), "small writes pass a flood")
+    }
+
+    /// The other members compact again and again, so nothing but the end of the backup bounds its member's store.
+    fn backup_of_follower(&mut self) -> Result<(), Violation> {
+        let follower = self.others_or_only(self.leader()?)[0];
+        self.begin_backup_on(follower)?;
+        self.flood(&self.others_or_only(follower), Kind::Large, 2);
+        // The member may lag, and it applies several writes in a turn.
+        let bytes_max = self.promise().settings().far_above_bytes() + 30 * PERCENT;
+        let is_beyond = |run: &Self| run.size_of(follower, -1) > bytes_max;
+        self.await_step("the backup is cut off", |run| !run.load().has_backup() || is_beyond(run))?;
+        self.demand(!self.load().has_backup(), "the store stays bounded")
+    }
+
+    /// A flood of large writes waits for a slow state transfer, for longer than a request's timeout. A flood of small
+    /// writes ends that transfer.
+    fn joining_member(&mut self) -> Result<(), Violation> {
+        if self.machines.len() < 3 {
+            return self.backup_of_leader();
+        }
+        // With the whole log in memory, a leader would send that log, and no state.
+        for machine in &mut self.machines {
+            machine.node.member.plan_mut().log = log_limits(2000);
+        }
+        self.restart_all(QUOTA_BYTES, |_| true)?;
+        self.write_until(Kind::Large, |run| run.size().used_bytes >= 60 * PERCENT)?;
+        self.store().holds_transfers = true;
+        let lost = self.follower()?;
+        self.lose_disk(lost);
+        self.await_step("a new member receives the state", Self::is_sending_state)?;
+        let leader = self.leader()?;
+        let serving =
+            Vec::from_iter(self.members().into_iter().filter(|at| self.machines[*at].is_ready));
+
+        self.flood(&serving, Kind::Large, 1);
+        self.flood(&[leader], Kind::Paced, 1);
+        let has_freed = |run: &Self| {
+            run.machines[leader]
+                .process
+                .as_ref()
+                .is_some_and(|process| process.handle.view().begun_compaction() > 0)
+        };
+        self.await_step("the flood has waited", |run| {
+            run.has_waited(Kind::Large, TIMEOUT_US + PASSING_US) || has_freed(run)
+        })?;
+        self.demand(!has_freed(self), "a flood of large writes ends no state transfer")?;
+        self.demand(!self.has_waited(Kind::Paced, PASSING_US), "small writes pass a flood")?;
+
+        self.flood(&[leader], Kind::Small, 3);
+        let delay_us_max = TRANSFER_DELAY_US + PASSING_US;
+        self.await_step("the transfer is cut off", |run| {
+            has_freed(run) || run.has_waited(Kind::Small, delay_us_max)
+        })?;
+        self.demand(has_freed(self), "a state transfer delays small writes for at most 4 s")
+    }
+
+    /// A leader whose flusher hangs still commits, but stops applying. So only its followers see that the store is full.
+    fn stalled_flusher(&mut self) -> Result<(), Violation> {
+        self.write_until(Kind::Large, |run| run.size().used_bytes >= 20 * PERCENT)?;
+        let leader = self.leader()?;
+        self.machines[leader].node.stall_flusher();
+        self.flood(&self.others_or_only(leader), Kind::Large, 2);
+        self.run_until(4 * TIMEOUT_US, |run| run.has_waited(Kind::Large, TIMEOUT_US + PASSING_US))?;
+        self.machines[leader].node.repair();
+        Ok(())
+    }
+
+    /// Live data leaves too little history for a compaction, and then fills the store. The mass deletion that heals the
+    /// cluster doubles the store, and its tombstones alone would fill it.
+    fn live_data_fills_store(&mut self) -> Result<(), Violation> {
+        self.grow_live_data(91)?;
+        self.flood(&[self.leader()?], Kind::Small, 1);
+        self.await_step("the store is compacted", Self::has_compacted)?;
+        self.end_writers()?;
+        let is_full = |run: &Self| run.size().live_bytes >= 95 * PERCENT + SMALL_BYTES_MAX;
+        self.write_until(Kind::Ballast, |run| is_full(run) || run.traffic.no_space_total > 0)?;
+
+        // Some seeds rewrite a key, so that history would be worth a compaction.
+        let kind = *self.rng.pick(&[Kind::Small, Kind::Small, Kind::Ballast]);
+        let bytes_max = QUOTA_BYTES + LARGE_BYTES_MAX;
+        self.write_until(kind, |run| {
+            run.traffic.no_space_total > 0 || run.size().used_bytes > bytes_max
+        })?;
+        self.demand(self.size().used_bytes <= bytes_max, "live data that does not fit is refused")
+    }
+
+    /// A mistyped quota costs no history, while a quota that was lowered by less refuses no write.
+    fn wrong_quotas(&mut self) -> Result<(), Violation> {
+        self.write_until(Kind::Large, |run| run.size().used_bytes >= 83 * PERCENT)?;
+        self.restart_all(20 * PERCENT, |_| true)?;
+        self.write_until(Kind::Paced, |run| run.traffic.no_space_total > 0)?;
+        self.run_for(COMPACTION_US)?;
+
+        if self.rng.percent(50) {
+            // A person frees too little. The rest of the history still belongs to that person.
+            let revision = self.traffic.checker.history().model().revision() / 2;
+            self.send_to(
+                self.leader()?,
+                Request::Compact(CompactionRequest { revision, physical: true }),
+            )?;
+            self.end_writers()?;
+            self.run_for(COMPACTION_US)?;
+            self.demand(
+                self.promise().compacted() == revision,
+                "a mistyped quota costs no history",
+            )?;
+        }
+        self.restart_all(QUOTA_BYTES, |_| true)?;
+        self.heal()?;
+
+        self.write_until(Kind::Large, |run| run.size().used_bytes >= 83 * PERCENT)?;
+        self.restart_all(45 * PERCENT, |_| true)?;
+        self.flood(&self.members(), Kind::Large, 1);
+        self.run_for(COMPACTION_US)?;
+        self.heal()?;
+        self.restart_all(QUOTA_BYTES, |_| true)
+    }
+
+    /// Under a leader without the setting, a write waits for a bounded time, and is then refused. The stopped cluster
+    /// heals after a restart with the setting.
+    fn leader_without_setting(&mut self) -> Result<(), Violation> {
+        let writer = self.any_member();
+        let leader = self.others_or_only(writer)[0];
+        self.restart_all(QUOTA_BYTES, |at| at == writer && at != leader)?;
+        self.make_leader(leader)?;
+
+        self.flood(&[writer], Kind::Large, 2);
+        let is_late = |run: &Self| run.has_waited(Kind::Large, TIMEOUT_US + PASSING_US);
+        self.await_step("a write is refused", |run| {
+            run.traffic.no_space_total > 0 || is_late(run)
+        })?;
+        self.demand(!is_late(self), "no write waits for a leader without the setting")?;
+        self.end_writers()?;
+        self.restart_all(QUOTA_BYTES, |_| true)
+    }
+}
+
+/// The parts of situations.
+impl Run {
+    fn flood(&mut self, members: &[usize], kind: Kind, writers: usize) {
+        members.iter().for_each(|at| self.store().load.add_writers(*at, kind, writers));
+    }
+
+    /// Returns the other members, or this one if it is alone.
+    fn others_or_only(&self, at: usize) -> Vec<usize> {
+        let mut members = self.members();
+        let is_alone = members.len() == 1;
+        members.retain(|other| is_alone || *other != at);
+        members
+    }
+
+    fn has_compacted(&self) -> bool {
+        self.promise().compacted() > 0
+    }
+
+    fn has_waited(&self, kind: Kind, span_us: u64) -> bool {
+        self.load().longest_wait_us(kind) >= span_us
+    }
+
+    /// Writes some history, and begins a slow backup of it on the member at `at`. Returns that position.
+    fn begin_backup_on(&mut self, at: usize) -> Result<usize, Violation> {
+        self.write_until(Kind::Large, |run| run.size().used_bytes >= 50 * PERCENT)?;
+        let store = self.full_store.as_mut().expect("the scenario has a full store");
+        store.load.begin_backup(at, &self.machines[at], true);
+        Ok(at)
+    }
+
+    /// Runs until a flood has ended the backup, and has gone on.
+    fn await_end_of_backup(&mut self) -> Result<(), Violation> {
+        let is_late = |run: &Self| run.has_waited(Kind::Large, BACKUP_DELAY_US + COMPACTION_US);
+        self.await_step("the backup is cut off", |run| !run.load().has_backup() || is_late(run))?;
+        self.run_for(COMPACTION_US)?;
+        self.demand(!is_late(self), "a backup delays writes for at most 10 s")
+    }
+
+    /// Returns the bytes that the member at `at` has applied, if its last finished compaction is at `compacted`.
+    fn size_of(&self, at: usize, compacted: i64) -> u64 {
+        let applied =
+            self.machines[at].process.as_ref().map_or(1, |process| process.revisions().current);
+        self.promise().size_at(applied, compacted).used_bytes
+    }
+
+    /// Checks the store of a member whose backup has delayed the first compaction.
+    fn demand_pinned_size(&self, bytes_max: u64) -> Result<(), Violation> {
+        let fits = self.promise().size_since(-1).used_bytes <= bytes_max;
+        self.demand(fits, "writes wait for a delayed compaction")
+    }
+
+    fn make_leader(&mut self, at: usize) -> Result<(), Violation> {
+        let leader = self.machines[self.leader()?].process.as_ref().expect("a leader runs");
+        let (handle, id) = (leader.handle.clone(), self.machines[at].id());
+        let mut request = Tasks::default();
+        request.push((), Box::pin(async move { handle.transfer_leader(Some(id)).await }));
+        request.poll_one(&mut self.rng);
+        self.await_step("the leadership has moved", |run| {
+            run.leader().is_ok_and(|leader| leader == at)
+        })
+    }
+}
