@@ -292,6 +292,11 @@ impl Run {
         self.write_until(Kind::Ballast, |run| run.size().live_bytes >= QUOTA_BYTES * percent / 100)
     }
 
+    fn delete_ballast(&mut self) -> Result<(), Violation> {
+        self.send_to(self.leader()?, ballast_deletion())?;
+        self.end_writers()
+    }
+
     /// Stops all members, and starts them with this quota. `has_setting` takes the position of a member.
     fn restart_all(
         &mut self,
@@ -325,9 +330,7 @@ impl Run {
         self.store().holds_transfers = false;
         self.store().load.end_backups();
         self.end_writers()?;
-        let at = self.any_member();
-        self.send_to(at, ballast_deletion())?;
-        self.end_writers()?;
+        self.delete_ballast()?;
 
         let has_room = |run: &Self| {
             let mut processes = run.machines.iter().filter_map(|machine| machine.process.as_ref());

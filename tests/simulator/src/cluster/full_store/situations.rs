@@ -85,7 +85,7 @@ impl Run {
         self.demand_pinned_size(105 * PERCENT + WRITERS as u64 * SMALL_BYTES_MAX)
     }
 
-    /// Puts with `ignore_value` look small, but must not fill the store beyond its reserve either.
+    /// Puts with `ignore_value` look small, but their rows are large, so they must leave the reserve alone.
     fn kept_values_beside_backup(&mut self) -> Result<(), Violation> {
         let at = self.begin_backup_on(self.leader()?)?;
         // A single client lets the store pass 90 % before its next write is judged.
@@ -97,7 +97,8 @@ impl Run {
 
         self.flood(&[at], Kind::KeptValue, 1);
         self.run_for(4 * SECOND_US)?;
-        self.demand_pinned_size(QUOTA_BYTES + 2 * LARGE_BYTES_MAX)
+        // The value may grow between the admission of such a put and its application.
+        self.demand_pinned_size(96 * PERCENT)
     }
 
     /// The followers compact, and their floods take the leader's store beyond the quota. Its small writes still pass.
@@ -190,7 +191,15 @@ impl Run {
         self.write_until(kind, |run| {
             run.traffic.no_space_total > 0 || run.size().used_bytes > bytes_max
         })?;
-        self.demand(self.size().used_bytes <= bytes_max, "live data that does not fit is refused")
+        self.demand(self.size().used_bytes <= bytes_max, "live data that does not fit is refused")?;
+
+        if self.rng.percent(50) {
+            // The members first see the doubled store at a start, where a mistyped quota would look alike.
+            self.restart_all(QUOTA_BYTES, |_| false)?;
+            self.delete_ballast()?;
+            self.restart_all(QUOTA_BYTES, |_| true)?;
+        }
+        Ok(())
     }
 
     /// A mistyped quota costs no history, while a quota that was lowered by less refuses no write.
