@@ -23,6 +23,7 @@
 //!   backup/rules                            every decision about backups, from the reports of Jobs; it has a model test
 //!   cluster/decide/                         the only choice of a step; it has a model test too
 //!   cluster/{status, manifests}/            the conditions of a cluster, and its Kubernetes objects
+//!   job_state/                              what a Job and its pods amount to
 //!   backup/{job, ...}, owners, pods         the pods of Jobs and members; owners of objects
 //!   cluster/{desired, observed, ...}        the inputs of a decision
 //!   conditions, values                      conditions; quantities, durations, versions, hashes
@@ -37,6 +38,7 @@ mod compat;
 mod conditions;
 pub mod context;
 pub mod controller;
+mod job_state;
 pub mod lease;
 mod member_client;
 pub mod metrics;

@@ -35,6 +35,10 @@ use crate::values::hash;
 const VOLUME: &str = "/backups";
 /// A Job that takes longer is ended.
 const SECONDS_MAX: i64 = 6 * 3600;
+/// The retries of a command that has failed by itself.
+pub(crate) const COMMAND_RETRIES_MAX: u8 = 2;
+/// The retries of a Job, which also cover evicted and lost pods. See [`job_state`](crate::job_state).
+const POD_RETRIES_MAX: i32 = 10;
 pub(super) const FINISHED_SECONDS: i32 = 24 * 3600;
 /// Name of the container that runs `quorate snapshot`. A sidecar may stand before it.
 pub const CONTAINER: &str = "snapshot";
@@ -257,6 +261,8 @@ pub(crate) fn unescaped(cluster: &QuorateCluster, target: &Target, args: Vec<Str
     let snapshots = args.first().is_some_and(|command| command != "delete").into();
     let mut job = staging(cluster, Store::plain(target), args.clone(), snapshots);
     args_of(&mut job).splice(1.., args);
+    // No operator watches this Job, and would end it after the third failure.
+    job.backoff_limit = Some(COMMAND_RETRIES_MAX.into());
     job
 }
 
@@ -380,7 +386,7 @@ fn build(mut settings: PodSettings, store: Store, mut args: Vec<String>) -> JobS
     }
     let metadata = Some(ObjectMeta { labels, annotations, ..Default::default() });
     JobSpec {
-        backoff_limit: Some(2),
+        backoff_limit: Some(POD_RETRIES_MAX),
         active_deadline_seconds: Some(SECONDS_MAX),
         ttl_seconds_after_finished: Some(FINISHED_SECONDS),
         template: PodTemplateSpec { metadata, spec: Some(pod) },

@@ -53,7 +53,7 @@ use crate::cache::Pass;
 use crate::queue::{Key, Next};
 
 pub(crate) use observe::secret_versions;
-pub(crate) use outcome::{Outcome, end_of};
+pub(crate) use outcome::Outcome;
 pub(crate) use restarts::Restarts;
 pub(crate) use schedule::reconcile_pass as reconcile_schedule_pass;
 pub(crate) use state::snapshot;

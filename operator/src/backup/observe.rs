@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, Client, Resource, ResourceExt as _};
@@ -26,7 +26,7 @@ use super::observed::{
     Access, ArchiverPod, CronJobs, HeldVolumes, Jobs, Observed, ObservedArchiver, ObservedBackup,
     ObservedCronJob, Run, Surroundings,
 };
-use super::outcome::{self, Outcome, end_of};
+use super::outcome::{self, Outcome};
 use super::state::{has_ended, is_inherited};
 use super::{legacy, names};
 use crate::api::keys::{
@@ -34,6 +34,9 @@ use crate::api::keys::{
     VERIFIES_ARCHIVE_LABEL, VERIFIES_FOR_LABEL, VERIFIES_LABEL, VOLUME_LABEL,
 };
 use crate::api::v1alpha1::{QuorateBackup, QuorateBackupSchedule, QuorateCluster, Target};
+use crate::job_state::{
+    self, End, JobPhase, JobState, LostNodes, end_of, is_terminating, is_unfinished,
+};
 use crate::objects::{Find as _, find_for_cluster};
 use crate::obstacles;
 use crate::values::{hash, is_object_name};
@@ -56,12 +59,31 @@ impl Outcome {
             format!("batch.kubernetes.io/controller-uid={}", job.uid().unwrap_or_default());
         let mut pods = api.find_all(&ListParams::default().labels(&of_job)).await?.items;
         pods.sort_by_key(Pod::creation_timestamp);
-        let obstacle = match pods.last() {
-            Some(pod) => obstacles::of_pod(client, pod).await,
-            None => obstacles::warning(client, job).await.map(|(_, warning)| warning),
+        let state = JobState::of(job, &pods, &lost_nodes(client, &pods).await?, Timestamp::now());
+        let obstacle = match (state.phase, job_state::current_pod(&pods)) {
+            (JobPhase::Waiting(_), Some(pod)) => obstacles::of_pod(client, pod).await,
+            (JobPhase::Waiting(_), None) => {
+                // A refusal is over if the Job has got a pod since.
+                let created = pods.last().and_then(Pod::creation_timestamp).map(|time| time.0);
+                let refusal = obstacles::warning(client, job).await;
+                refusal.filter(|(time, _)| Some(*time) > created).map(|(_, warning)| warning)
+            }
+            _ => None,
         };
-        Ok(Self::read(job, &pods, obstacle, Timestamp::now()))
+        Ok(Self::read(job, &pods, state, obstacle))
     }
+}
+
+/// Reads the nodes of the pods that terminate. A deleted Node does not count, because Kubernetes removes its pods.
+async fn lost_nodes(client: &Client, pods: &[Pod]) -> kube::Result<LostNodes> {
+    let nodes: Api<Node> = Api::all(client.clone());
+    let terminating = pods.iter().filter(|pod| is_unfinished(pod) && is_terminating(pod));
+    let mut lost = LostNodes::new();
+    for name in Vec::from_iter(terminating.filter_map(job_state::node_of)) {
+        let since = nodes.find(name).await?.as_ref().and_then(job_state::unready_since);
+        lost.extend(since.map(|_| name.clone()));
+    }
+    Ok(lost)
 }
 
 /// Reads in one namespace.
@@ -186,7 +208,7 @@ impl Observer<'_> {
     ) -> kube::Result<Jobs> {
         let own = |label: &str| format!("{label}={}", schedule.name_any());
         let is_running = |job: &Job| end_of(job).is_none();
-        let may_have_failed = |job: &Job| end_of(job) != Some("Complete");
+        let may_have_failed = |job: &Job| end_of(job) != Some(End::Complete);
         // The Jobs of release 0.4 do not name their schedule.
         let unassigned = format!("{VERIFIES_LABEL},!{VERIFIES_FOR_LABEL}");
         let (mut verifications, assigned, saves, checks, archive_verifications, deletions) = tokio::try_join!(
@@ -317,7 +339,8 @@ impl Observer<'_> {
             status.problem = status.problem.take().map(reword);
         }
         let cause = cause.map(reword);
-        ArchiverPod { spec: pod.spec.unwrap_or_default(), status, cause, fault }
+        let awaits_new_node = job_state::awaits_new_node(&pod, Timestamp::now());
+        ArchiverPod { spec: pod.spec.unwrap_or_default(), status, cause, awaits_new_node, fault }
     }
 }
 

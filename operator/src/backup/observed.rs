@@ -6,12 +6,15 @@ use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::PodSpec;
 use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt as _;
 use quorate_proto::jobs::{ArchiverStatus, Fault};
 
 use super::backoff::SecretVersions;
 use super::job;
 use super::outcome::Outcome;
+use super::plan::{Action, Kind};
 use crate::api::v1alpha1::{QuorateBackup, QuorateBackupSchedule, QuorateCluster, Target};
+use crate::job_state::{self, End};
 
 /// A schedule with its objects.
 pub(super) struct Observed {
@@ -52,8 +55,14 @@ pub(super) struct Run {
 }
 
 impl Run {
+    /// Returns the action that ends the retries of a Job whose command has failed too often.
+    pub(super) fn giving_up(&self) -> Option<Action> {
+        let (name, patch) = (self.job.name_any(), job_state::giving_up(&self.job));
+        self.outcome.state.is_exhausted.then_some(Action::Patch { kind: Kind::Job, name, patch })
+    }
+
     pub(super) fn has_failed(&self) -> bool {
-        self.outcome.end == Some("Failed")
+        self.outcome.end == Some(End::Failed)
     }
 }
 
@@ -123,6 +132,8 @@ pub(super) struct ArchiverPod {
     pub(super) status: Option<ArchiverStatus>,
     /// The reason why there is no response.
     pub(super) cause: Option<String>,
+    /// Whether the pod has no node yet, and an autoscaler may still add one.
+    pub(super) awaits_new_node: bool,
     /// The fault in the response, or that of the last exit.
     pub(super) fault: Option<Fault>,
 }

@@ -1,24 +1,26 @@
-//! Reads how a Job ended, or what holds it up. This is the only reader of a pod's last words.
+//! Adds the reports and messages of its pods to the [state](JobState) of a Job. This is the only reader of a pod's last words.
 
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodSpec};
-use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod, PodSpec};
 use quorate_proto::jobs::{Fault, KEY_VARIABLE, Report, exit};
 
 use super::job::{self, CONTAINER};
 use super::legacy;
+use crate::job_state::{self, End, JobState, command_exit, containers, is_disrupted};
 
 /// Longer texts of a pod are cut. A refused restore ends with its nearest points, and an Event takes 1,024 bytes.
 const CHARS_MAX: usize = 600;
-/// A sidecar that ends by itself does so within this time.
-const SIDECAR_PATIENCE: SignedDuration = SignedDuration::from_secs(15);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Outcome {
-    /// `Complete` or `Failed`. An injected sidecar can keep a Job running after that; the caller then deletes the Job.
-    pub(crate) end: Option<&'static str>,
+    pub(crate) state: JobState,
+    /// The result of [`JobState::end`].
+    pub(crate) end: Option<End>,
     /// The last words of the newest pod, or why no pod starts. They are for people, and no rule searches them.
+    /// An eviction and a short wait for a node are routine, and leave no message.
     pub(crate) message: Option<String>,
+    /// The words of the scheduler during that short wait. They are for a status that does not warn.
+    pub(crate) remark: Option<String>,
     /// Whether Kubernetes reports that it cannot create or start the pod.
     pub(crate) is_stuck: bool,
     /// The fault of the latest attempt that has ended, if that attempt has failed.
@@ -31,37 +33,39 @@ pub(crate) struct Outcome {
 
 impl Outcome {
     /// `pods` begins with the oldest. `obstacle` says why the next pod does not start.
-    pub(super) fn read(job: &Job, pods: &[Pod], obstacle: Option<String>, now: Timestamp) -> Self {
-        let end = end_of(job).or_else(|| end_beside_sidecar(pods.last()?, now));
+    pub(super) fn read(job: &Job, pods: &[Pod], state: JobState, obstacle: Option<String>) -> Self {
+        let end = state.end();
         let location = job::pod(job).and_then(job::subject).unwrap_or_default();
-        // A Job that passed its deadline has no pods.
+        // A Job whose pods were evicted, or that has passed its deadline, has no last words.
         let of_job = || {
-            let mut conditions = job.status.as_ref()?.conditions.iter().flatten();
-            conditions
-                .find(|it| {
-                    it.status == "True" && ["Failed", "Suspended"].contains(&it.type_.as_str())
-                })?
-                .message
-                .clone()
+            let suspension = || job_state::condition(job, "Suspended")?.message.clone();
+            state.describe_failure(job, pods).filter(|_| end.is_some()).or_else(suspension)
         };
         let is_stuck = end.is_none() && obstacle.is_some();
-        let mut last =
-            pods.iter().rev().find_map(|pod| last_words(pod, &location)).unwrap_or_default();
+        let remark = obstacle.as_deref().filter(|_| state.awaits_new_node()).map(one_line);
+        let obstacle = obstacle.filter(|_| remark.is_none());
+        let has_result =
+            |pod: &&Pod| !is_disrupted(pod) || command_exit(pod).is_some_and(has_succeeded);
+        let mut attempts = pods.iter().rev().filter(has_result);
+        let mut last = attempts.find_map(|pod| last_words(pod, &location)).unwrap_or_default();
         last.message = last.message.map(|text| naming_secret(&text, job::pod(job)));
-        let success = pods.iter().filter_map(exit_of).rfind(|exit| has_succeeded(exit));
+        let success = pods.iter().filter_map(command_exit).rfind(|exit| has_succeeded(exit));
         Self {
             end,
+            remark,
             is_stuck,
             fault: last.fault,
             failure: last.fault.map(|_| last.clone()),
             success: success.map(|exit| report(exit, &location)),
             message: obstacle.or(last.message).or_else(of_job).as_deref().map(one_line),
+            state,
         }
     }
 
     /// Returns the outcome of a Job whose pods were not read.
     pub(super) fn without_pods(job: &Job) -> Self {
-        Self { end: end_of(job), ..Self::default() }
+        let state = JobState::without_pods(job);
+        Self { end: state.end(), state, ..Self::default() }
     }
 
     /// Returns why an attempt has failed or does not start, unless another attempt has succeeded.
@@ -86,14 +90,6 @@ pub(super) fn naming_secret(text: &str, pod: Option<&PodSpec>) -> String {
 /// Fits the text of a pod into a status.
 pub(super) fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(CHARS_MAX).collect()
-}
-
-/// Returns `Complete` or `Failed` for a Job that has ended.
-pub(crate) fn end_of(job: &Job) -> Option<&'static str> {
-    let conditions = job.status.as_ref()?.conditions.as_ref()?;
-    ["Complete", "Failed"].into_iter().find(|type_| {
-        conditions.iter().any(|found| found.type_ == *type_ && found.status == "True")
-    })
 }
 
 /// Returns the report of a command on `location`. The report has a fault exactly if the exit code is not 0.
@@ -125,28 +121,6 @@ fn has_succeeded(exit: &ContainerStateTerminated) -> bool {
     exit.exit_code == i32::from(exit::SUCCESS)
 }
 
-fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
-    pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten())
-}
-
-fn exit_of(pod: &Pod) -> Option<&ContainerStateTerminated> {
-    containers(pod)
-        .find(|container| container.name == CONTAINER)?
-        .state
-        .as_ref()?
-        .terminated
-        .as_ref()
-}
-
-/// Returns how the command ended in a pod that another container keeps alive.
-fn end_beside_sidecar(pod: &Pod, now: Timestamp) -> Option<&'static str> {
-    let exit = exit_of(pod)?;
-    let is_held = containers(pod)
-        .any(|it| it.state.as_ref().is_some_and(|state| state.terminated.is_none()))
-        && now.duration_since(exit.finished_at.as_ref()?.0) > SIDECAR_PATIENCE;
-    is_held.then_some(if has_succeeded(exit) { "Complete" } else { "Failed" })
-}
-
 fn out_of_memory(exit: &ContainerStateTerminated, subject: &str) -> Option<Report> {
     (exit.reason.as_deref() == Some("OOMKilled")).then(|| {
         let remedy = "raise jobs.resources.limits.memory of the cluster";
@@ -155,11 +129,11 @@ fn out_of_memory(exit: &ContainerStateTerminated, subject: &str) -> Option<Repor
 }
 
 fn last_words(pod: &Pod, location: &str) -> Option<Report> {
-    // Only an evicted or rejected pod has this message.
+    // Only a pod that the kubelet has rejected, or has stopped for exceeding its limits, has this message.
     if let Some(message) = &pod.status.as_ref()?.message {
         return Some(Report::failure(Fault::Other, message));
     }
-    let exit = exit_of(pod)?;
+    let exit = command_exit(pod)?;
     let mut report = out_of_memory(exit, "the Job").unwrap_or_else(|| report(exit, location));
     // A restore reads the `--result` of its Jobs from here.
     report.message = report.message.or_else(|| exit.message.clone());

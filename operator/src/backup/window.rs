@@ -81,6 +81,10 @@ impl Gap {
 pub(super) enum Observation {
     /// No archiver runs. Without a problem, that is intended.
     Stopped(Option<String>),
+    /// The pod has no node yet, which is no problem so far. The lag still grows.
+    AwaitsNode {
+        since: Timestamp,
+    },
     Silent {
         cause: Option<String>,
         since: Timestamp,
@@ -119,6 +123,10 @@ pub(super) fn status(
     let (window, lag_s, problem) = match observation {
         Observation::Stopped(problem) => {
             return ArchiveStatus { lag_seconds: None, observed: None, problem, ..known };
+        }
+        Observation::AwaitsNode { since } => {
+            let newest = known.to.as_ref().map_or(since.max(start), |time| time.0);
+            (known, age_s(newest), None)
         }
         Observation::Silent { cause, since, deployment, port } => {
             let since = since.max(start);

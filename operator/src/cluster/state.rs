@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::jiff::Timestamp;
 use quorate_proto::jobs::Warning;
 
@@ -73,6 +74,17 @@ pub(crate) struct Start {
     pub(crate) bootstrap: Bootstrap,
     /// Whether a user has replaced or accepted the data with which the cluster began.
     pub(crate) is_data_settled: bool,
+    pub(crate) lost: Option<LostRestore>,
+    /// The Job, if its command has failed too often. A restore under the same name has a Job of the same name, and also
+    /// sets this field.
+    pub(crate) exhausted_job: Option<Job>,
+}
+
+/// A lost node that holds up a restore Job.
+pub(crate) struct LostRestore {
+    pub(crate) message: String,
+    /// Whether the node has been lost for longer than `repair.after`. Only then the message has a command.
+    pub(crate) is_overdue: bool,
 }
 
 /// The result of `apply`.

@@ -12,6 +12,7 @@ use super::text::{progress, say};
 use super::wait::{self, BRIEF, OPERATOR, Poll};
 use super::{cluster, names};
 use crate::api::v1alpha1::{BackupSpec, QuorateBackup, QuorateBackupSchedule, QuorateCluster};
+use crate::job_state::current_pod;
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -92,8 +93,8 @@ fn saving(backup: QuorateBackup, pods: &[Pod]) -> Result<Poll<QuorateBackup>> {
     } else if backup.status().phase.is_none() {
         return Ok(cluster::silent_operator());
     }
-    let has_running_pod = pods.iter().any(|pod| cluster::has_phase(pod, "Running"));
-    Ok(match pods.iter().find_map(cluster::obstacle) {
+    let has_running_pod = current_pod(pods).is_some_and(|pod| cluster::has_phase(pod, "Running"));
+    Ok(match cluster::job_obstacle(pods) {
         Some((text, patience)) => Poll::Blocked(text, patience),
         None if problem.is_empty() => Poll::Working("saving the snapshot".to_owned()),
         None if has_running_pod => Poll::Working(format!("trying again after: {problem}")),

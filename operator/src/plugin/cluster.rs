@@ -13,6 +13,7 @@ use super::wait::{BRIEF, LONG, OPERATOR, Poll};
 use crate::api::keys::CLUSTER_LABEL;
 use crate::api::reasons;
 use crate::api::v1alpha1::{Hold, QuorateCluster};
+use crate::job_state;
 
 /// Returns whether a cluster has run, and has no quorum now.
 pub(super) fn is_lost(cluster: &QuorateCluster) -> bool {
@@ -175,6 +176,11 @@ pub(crate) fn settling(cluster: &QuorateCluster, pods: &[Pod]) -> Poll<()> {
         None if cluster.is("Ready") => silent_operator(),
         None => Poll::Working(message),
     }
+}
+
+/// Returns the [`obstacle`] of the pod that is to do the work of a Job.
+pub(crate) fn job_obstacle(pods: &[Pod]) -> Option<(String, Duration)> {
+    obstacle(job_state::current_pod(pods)?)
 }
 
 /// Returns why a pod does not start, and the patience with that cause.

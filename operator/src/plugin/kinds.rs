@@ -4,6 +4,7 @@
 
 use std::sync::LazyLock;
 
+use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::Resource;
@@ -39,6 +40,10 @@ pub(crate) trait Kind: Resource + DeserializeOwned {
     fn is_terminating(&self) -> bool {
         self.meta().deletion_timestamp.is_some()
     }
+}
+
+impl Kind for Job {
+    const RESOURCE: &str = "jobs.batch";
 }
 
 impl Kind for PersistentVolumeClaim {

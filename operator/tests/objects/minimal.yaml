@@ -308,7 +308,7 @@
       uid: uid
   spec:
     activeDeadlineSeconds: 21600
-    backoffLimit: 2
+    backoffLimit: 10
     template:
       metadata:
         annotations: {}

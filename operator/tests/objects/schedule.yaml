@@ -21,7 +21,7 @@
           quorate.io/schedule: nightly
       spec:
         activeDeadlineSeconds: 21600
-        backoffLimit: 2
+        backoffLimit: 10
         template:
           metadata:
             annotations: {}

@@ -62,6 +62,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/topology",
     ],
     &["backup/backoff", "backup/forecast"],
+    &["job_state", "job_state/"],
     // The restore Job is an object of the cluster.
     &["backup/job", "backup/readiness", "backup/settings", "backup/state", "owners", "pods"],
     &["cluster/desired", "cluster/observed", "cluster/inventory", "cluster/replies"],

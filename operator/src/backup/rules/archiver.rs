@@ -283,6 +283,9 @@ fn observation(
             report.problem = report.problem.or(known_problem);
             return Observation::Answered { report, since };
         }
+        Some(pod) if pod.awaits_new_node && known_problem.is_none() => {
+            return Observation::AwaitsNode { since };
+        }
         Some(pod) => pod.cause.clone(),
         None => deployment.and_then(replica_failure),
     };
@@ -319,6 +322,7 @@ mod tests {
             spec: PodSpec::default(),
             status: Some(status),
             cause: None,
+            awaits_new_node: false,
             fault: None,
         };
 

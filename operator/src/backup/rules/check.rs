@@ -14,13 +14,14 @@ use crate::api::keys::{CHECKS_LABEL, SETTINGS};
 use crate::api::v1alpha1::{QuorateBackup, QuorateCluster, TargetCheck};
 use crate::backup::job;
 use crate::backup::observed::Run;
-use crate::backup::outcome::end_of;
 use crate::backup::plan::Action;
 use crate::backup::state::{has_ended, is_saved};
+use crate::job_state::{End, JobFailure, NODE_PATIENCE};
 use crate::owners::{belongs_to, owned_by};
 use crate::values::hash;
 
-const SECONDS_MAX: i64 = 600;
+/// The deadline removes the pod, so it must leave time to report a pod that has waited too long for a node.
+const SECONDS_MAX: i64 = NODE_PATIENCE.as_secs() + 300;
 /// Kubernetes deletes a failed check after this time, and the operator then starts the next check.
 const RETRY_S: i32 = 60;
 
@@ -70,13 +71,20 @@ fn advance(
         return TargetCheck { problem: start(draft, cluster, &name).or(old.problem), ..old };
     };
     // The pod reports its end before the Job does, and may be gone afterwards.
-    let has_succeeded = outcome.success.is_some() || outcome.end == Some("Complete");
+    let has_succeeded = outcome.success.is_some() || outcome.end == Some(End::Complete);
     let passed = has_succeeded || outcome.fault == Some(Fault::MissingSnapshot);
-    // A sidecar keeps the Job running, so Kubernetes would not delete it.
-    if passed || outcome.end != end_of(job) {
+    // An eviction says nothing about the target, so the next check starts at once. A check only reads.
+    let failure = outcome.end.and(outcome.state.failure);
+    if passed || outcome.state.never_ends() || failure == Some(JobFailure::Disruption) {
         draft.plan.require(Action::delete(job));
     }
-    let problem = outcome.message.clone().or(old.problem).filter(|_| !passed);
+    let problem = match failure {
+        _ if passed => None,
+        Some(JobFailure::Disruption) => old.problem,
+        // The obstacle of the pod explains more than the deadline.
+        Some(JobFailure::Deadline) => old.problem.or(outcome.message.clone()),
+        _ => outcome.message.clone().or(old.problem),
+    };
     TargetCheck { passed, problem, ..old }
 }
 

@@ -156,6 +156,7 @@ fn keep(draft: &mut Draft, mut backups: Vec<QuorateBackup>, lineage: Option<&Lin
     records::delete_jobs(draft, &backups);
     records::recover_keys(&mut backups, schedule);
     let unverified = verification::record_of_backups(draft, &mut backups);
+    verification::end_retries(draft);
     if let Some(lineage) = lineage {
         lineage.record(draft, &backups);
     }

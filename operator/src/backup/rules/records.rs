@@ -11,10 +11,10 @@ use crate::api::keys::{ARCHIVE, CLUSTER_UID_LABEL, ORIGIN, SCHEDULE_LABEL, SETTI
 use crate::api::v1alpha1::{
     BackupSpec, QuorateBackup, QuorateBackupSchedule, QuorateCluster, ScheduleSpec,
 };
-use crate::backup::outcome::end_of;
 use crate::backup::plan::Action;
 use crate::backup::state::{archive, has_ended, is_inherited, is_saved, lack_of_quorum};
 use crate::backup::{job, names};
+use crate::job_state::{NODE_PATIENCE, end_of};
 
 /// The finished Jobs of a schedule that stay for their logs.
 const FINISHED_JOBS_MAX: usize = 3;
@@ -131,7 +131,7 @@ pub(super) fn held_save(backups: &[QuorateBackup]) -> Option<String> {
 pub(super) fn stalled_save(draft: &Draft, backups: &[QuorateBackup]) -> Option<String> {
     const REFUSED_S_MAX: i64 = 60;
     /// A pod that exists may be waiting for an autoscaler.
-    const PENDING_S_MAX: i64 = 600;
+    const PENDING_S_MAX: i64 = NODE_PATIENCE.as_secs();
     let is_stalled = |backup: &&QuorateBackup| {
         let jobs = draft.observed.jobs.saves.iter().map(|run| &run.job);
         jobs.filter(|job| job.metadata.name == backup.metadata.name).any(|job| {

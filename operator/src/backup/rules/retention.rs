@@ -24,11 +24,12 @@ use super::selection::{Limits, Selection, select};
 use crate::api::keys::{SECRET_VERSIONS, SETTINGS};
 use crate::api::v1alpha1::{FormerCluster, QuorateBackup, QuorateCluster, Store};
 use crate::backup::observed::Run;
-use crate::backup::outcome::{Outcome, end_of, one_line};
+use crate::backup::outcome::{Outcome, one_line};
 use crate::backup::plan::Action;
 use crate::backup::settings::{self, knows_archives, knows_keys};
 use crate::backup::state::{archive, has_ended, is_deleting, is_saved, is_unwanted, location};
 use crate::backup::{backoff, job, names};
+use crate::job_state::{End, end_of};
 use crate::owners::{belongs_to, owned_by};
 
 /// The Jobs of a schedule that delete at the same time. Many backups may be due after the operator was away.
@@ -286,20 +287,19 @@ impl Pruner<'_, '_> {
     }
 
     /// Returns how far a Job is. Deletes a stuck Job with outdated settings, and with `drops_failure` a failed Job.
-    fn follow(
-        &mut self,
-        backup: &QuorateBackup,
-        Run { job, outcome }: &Run,
-        drops_failure: bool,
-    ) -> Deletion {
+    fn follow(&mut self, backup: &QuorateBackup, run: &Run, drops_failure: bool) -> Deletion {
+        let Run { job, outcome } = run;
         let name = job.name_any();
         if !belongs_to(job, &backup.uid().unwrap_or_default()) {
             let problem = format!("the Job {name} belongs to something else; delete that Job");
             return Deletion::Pending(Some(problem));
         }
         let Outcome { end, is_stuck, fault, ref success, .. } = *outcome;
-        if end == Some("Complete") || fault == Some(Fault::MissingSnapshot) {
+        if end == Some(End::Complete) || fault == Some(Fault::MissingSnapshot) {
             return Deletion::Done(success.clone().and_then(|report| self.warning(report)));
+        }
+        if let Some(action) = run.giving_up() {
+            self.draft.plan.tolerate(action);
         }
         let (message, logs) = (outcome.problem(), format!("see `kubectl logs job/{name}`"));
         if end.is_some() && !is_saved(backup) {
@@ -309,14 +309,18 @@ impl Pruner<'_, '_> {
         }
         let age_s = self.draft.age_s(job.creation_timestamp());
         let is_outdated = is_stuck && self.has_other_settings(job, backup.store());
-        if is_outdated || end.is_some() && drops_failure {
-            self.drop_job(backup, job);
-        }
         let problem = match end {
             Some(_) => message.or(Some(format!("its Job failed; {logs}"))),
             None => message
                 .or((age_s > SLOW_S).then(|| format!("its Job has run for over an hour; {logs}"))),
         };
+        // A stranded Job would hold up the other deletions of its archive. Its pod may still delete the file, which is
+        // harmless, because `drop_job` makes sure that the record no longer counts as a backup.
+        let recorded = backup.status.as_ref().and_then(|status| status.deletion_problem.as_ref());
+        let is_stranded = outcome.state.is_stranded() && recorded == problem.as_ref();
+        if is_outdated || is_stranded || end.is_some() && drops_failure {
+            self.drop_job(backup, job);
+        }
         Deletion::Pending(problem.filter(|_| is_saved(backup)))
     }
 

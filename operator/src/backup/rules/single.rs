@@ -12,13 +12,14 @@ use crate::api::times::AnyTime;
 use crate::api::v1alpha1::{BackupStatus, LastBackup, QuorateBackup, QuorateCluster};
 use crate::backup::forecast::address;
 use crate::backup::observed::{ObservedBackup, Run};
-use crate::backup::outcome::{Outcome, end_of, one_line};
+use crate::backup::outcome::{Outcome, one_line};
 use crate::backup::plan::{Action, Answers, Decision, Kind, Plan};
 use crate::backup::state::{
     is_complete, is_finished, is_inherited, key_obstacle, lack_of_quorum, lack_of_service,
     obstacle, settings_error,
 };
 use crate::backup::{job, readiness};
+use crate::job_state::End;
 use crate::owners::{belongs_to, owned_by};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,15 +65,16 @@ pub(in crate::backup) fn decide(
     }
 
     // Finish.
+    let own = observed.run.as_ref().filter(|run| is_job_of(&run.job, backup));
     if is_finished(&new) {
         annotate(&mut plan, backup, RESULT, json!(new).to_string());
-        // A sidecar keeps this Job running, and a CronJob would start no other.
-        if let Some(Run { job, outcome }) =
-            observed.run.as_ref().filter(|it| is_job_of(&it.job, backup))
-            && outcome.end != end_of(job)
-        {
+        // A sidecar or a lost pod keeps this Job from ending, and a CronJob would start no other. The deletion loses no
+        // result, because the plan drops it unless the status was written. A finished backup never gets another Job.
+        if let Some(Run { job, .. }) = own.filter(|run| run.outcome.state.never_ends()) {
             plan.require(Action::delete(job));
         }
+    } else if let Some(action) = own.and_then(Run::giving_up) {
+        plan.tolerate(action);
     }
     let stage = match plan.failure() {
         Some(_) => Stage::Interrupted,
@@ -105,7 +107,7 @@ fn inherited_status(backup: &QuorateBackup, now: Timestamp) -> BackupStatus {
         let message = "this record was restored without its result, and does not run again; restore its file by \
                        bootstrap.fromBackup.snapshot";
         let status = BackupStatus { message: Some(message.to_owned()), ..without_result(backup) };
-        finished(status, "Failed", now)
+        finished(status, End::Failed, now)
     });
     status.inherited = Some(true);
     // This field promises another attempt.
@@ -157,15 +159,15 @@ fn advance(observed: &ObservedBackup, plan: &mut Plan, now: Timestamp) -> Backup
                 Some(cause) => format!("the Job was deleted while it was held up: {cause}"),
                 None => "the Job was deleted before its result was recorded".to_owned(),
             };
-            (Some("Failed"), Some(text))
+            (Some(End::Failed), Some(text))
         }
         None => (None, start(observed, &location, plan)),
         Some(run) if !is_job_of(&run.job, backup) => {
             let text =
                 format!("the Job {name} belongs to something else; give the backup another name");
-            (Some("Failed"), Some(text))
+            (Some(End::Failed), Some(text))
         }
-        Some(Run { outcome: Outcome { end: end @ Some("Complete"), success, .. }, .. }) => {
+        Some(Run { outcome: Outcome { end: end @ Some(End::Complete), success, .. }, .. }) => {
             let report = success.clone().unwrap_or_default();
             // Without its report, a backup is not known to be current.
             let is_stale = report.warns_of(WarningKind::PossiblyStale) || report.revision.is_none();
@@ -259,11 +261,15 @@ fn problem(outcome: &Outcome, observed: &ObservedBackup) -> Option<String> {
     })
 }
 
-fn finished(status: BackupStatus, end: &str, now: Timestamp) -> BackupStatus {
+fn finished(status: BackupStatus, end: End, now: Timestamp) -> BackupStatus {
+    let (end, reason) = match end {
+        End::Complete => ("Complete", "Saved"),
+        End::Failed => ("Failed", "NotSaved"),
+    };
     let condition = Condition {
         type_: end.to_owned(),
         status: "True".to_owned(),
-        reason: if end == "Complete" { "Saved" } else { "NotSaved" }.to_owned(),
+        reason: reason.to_owned(),
         message: status.message.clone().unwrap_or_default(),
         last_transition_time: Time(now),
         observed_generation: None,

@@ -19,10 +19,10 @@ use crate::api::keys::{
 };
 use crate::api::v1alpha1::{ArchiveStatus, ArchiveVerification, QuorateBackup, QuorateCluster};
 use crate::backup::observed::{ObservedCronJob, Run};
-use crate::backup::outcome::end_of;
 use crate::backup::plan::Action;
 use crate::backup::state::{is_complete, location};
 use crate::backup::{backoff, job, names};
+use crate::job_state::{End, end_of};
 
 /// Starts the problem of a verification that has found defects.
 const DEFECTS: &str = "the archive has defects";
@@ -84,6 +84,15 @@ pub(super) fn keep_for_archive(draft: &mut Draft, cluster: &QuorateCluster, arch
     cron_jobs::keep(draft, desired, found);
 }
 
+/// Lets Kubernetes fail the verifications whose command has failed too often. Each attempt downloads a backup.
+pub(super) fn end_retries(draft: &mut Draft) {
+    let jobs = &draft.observed.jobs;
+    let runs = jobs.verifications.iter().chain(&jobs.archive_verifications);
+    for action in runs.filter_map(Run::giving_up) {
+        draft.plan.tolerate(action);
+    }
+}
+
 fn is_for_archive(run: &Run, archive: &str) -> bool {
     job::pod(&run.job).and_then(job::subject).as_deref() == Some(archive)
 }
@@ -113,7 +122,7 @@ impl<'a> Failure<'a> {
     fn latest(mut runs: impl DoubleEndedIterator<Item = &'a Run> + Clone) -> Option<Self> {
         let Time(attempt) = runs.clone().next_back()?.job.creation_timestamp()?;
         let run = runs.rfind(|run| end_of(&run.job).is_some())?;
-        (end_of(&run.job) == Some("Failed")).then_some(Self { run, attempt })
+        (end_of(&run.job) == Some(End::Failed)).then_some(Self { run, attempt })
     }
 }
 
@@ -163,6 +172,10 @@ fn record_of_archive(draft: &mut Draft, archive: &str) {
     let (recorded, mut obstacle) = (known.as_ref().and_then(|it| it.started.clone()), None);
     for run @ Run { job, outcome } in &draft.observed.jobs.archive_verifications {
         if !is_for_archive(run, archive) {
+            // The result is about a former archive, and this Job would hold up the CronJob for good.
+            if outcome.state.never_ends() {
+                draft.plan.require(Action::delete(job));
+            }
             continue;
         }
         let started = job.creation_timestamp();
@@ -173,11 +186,12 @@ fn record_of_archive(draft: &mut Draft, archive: &str) {
                     obstacle.or(problem.map(|it| format!("the archive is not verified yet: {it}")));
             }
             Some(end) if started > recorded => {
-                let problem = (end == "Failed").then(|| failure(run));
+                let problem = (end == End::Failed).then(|| failure(run));
                 *known = Some(ArchiveVerification { started, problem });
             }
-            // A sidecar keeps this Job running, and the CronJob would start no other.
-            Some(_) if end_of(job).is_none() => draft.plan.require(Action::delete(job)),
+            // A sidecar or a lost pod keeps this Job from ending, and the CronJob would start no other. The stored status
+            // has its result, and a verification only reads.
+            Some(_) if outcome.state.never_ends() => draft.plan.require(Action::delete(job)),
             Some(_) => {}
         }
     }
@@ -207,6 +221,15 @@ pub(super) fn record_of_backups(
     backups: &mut [QuorateBackup],
 ) -> Option<String> {
     let (runs, mut obstacle) = (&draft.observed.jobs.verifications, None);
+    // Retention may have deleted the backup of a Job that never ends. No record needs the result of that Job.
+    for Run { job, outcome } in runs {
+        let is_own = job.labels().get(VERIFIES_FOR_LABEL) == draft.schedule.metadata.name.as_ref();
+        let verified = job.labels().get(VERIFIES_LABEL);
+        let has_backup = backups.iter().any(|backup| backup.metadata.name.as_ref() == verified);
+        if is_own && !has_backup && outcome.state.never_ends() {
+            draft.plan.require(Action::delete(job));
+        }
+    }
     for backup in backups {
         let name = backup.name_any();
         let of_backup =
@@ -224,7 +247,7 @@ pub(super) fn record_of_backups(
                         .or(problem
                             .map(|it| format!("the backup {name} is not verified yet: {it}")));
                 }
-                Some("Complete") => {
+                Some(End::Complete) => {
                     let time =
                         job.status.as_ref().and_then(|status| status.completion_time.clone());
                     verified = Some(time.unwrap_or(Time(draft.now)));
@@ -237,7 +260,7 @@ pub(super) fn record_of_backups(
                     message = Some(format!("the backup {name} was not verified: {reason}"));
                 }
             }
-            is_held |= outcome.end != end_of(job);
+            is_held |= outcome.state.never_ends();
         }
         if verified != old.verified || message != old.message {
             draft
@@ -247,7 +270,8 @@ pub(super) fn record_of_backups(
             status.verified = verified;
             status.message = message;
         }
-        // A sidecar keeps the Job running. The older Jobs go too, or their results would count again.
+        // A sidecar or a lost pod keeps the Job from ending. Its result is recorded above, and a verification only reads.
+        // The older Jobs go too, or their results would count again.
         for run in of_backup().filter(|_| is_held) {
             draft.plan.require(Action::delete(&run.job));
         }

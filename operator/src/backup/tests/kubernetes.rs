@@ -56,7 +56,9 @@ impl Kubernetes {
     }
 
     fn answer(&self, request: &http::request::Parts, body: Value) -> Value {
-        let mut path = request.uri.path().split_once("/shop/").unwrap().1.split('/');
+        let mut path = request.uri.path().rsplit("/shop/").next().unwrap();
+        path = path.trim_start_matches("/api/v1/");
+        let mut path = path.split('/');
         let (plural, name) = (path.next().unwrap(), path.next());
         let query = request.uri.query().unwrap_or_default();
         let found = name.map(|name| self.get(plural, name)).unwrap_or_default();

@@ -4,6 +4,7 @@ mod backoff;
 mod binary;
 mod clusters;
 mod kubernetes;
+mod lost_pods;
 mod model;
 pub(super) mod objects;
 mod start;

@@ -287,7 +287,7 @@ pub(crate) fn choice<'a>(annotation: Option<&'a String>, uid: &str) -> Option<&'
     (meant == uid && !id.is_empty()).then_some(id)
 }
 
-fn running(target: String) -> BootstrapStatus {
+pub(crate) fn running(target: String) -> BootstrapStatus {
     let message = format!("a Job fills the first disk from {target}");
     BootstrapStatus { target, message, ..BootstrapStatus::default() }
 }

@@ -20,6 +20,8 @@ use crate::cluster::decide::step::RestoreStep;
 use crate::cluster::inventory::Volume;
 use crate::cluster::manifests::{claims, jobs};
 use crate::cluster::observe::backups::key_of;
+use crate::cluster::observe::lost_restore;
+use crate::job_state;
 use crate::objects::delete_params;
 
 /// The timeout of a restore's preparation step, which delays the step for the members.
@@ -28,6 +30,7 @@ const PREPARATION_TIMEOUT: Duration = Duration::from_secs(3);
 impl Executor<'_> {
     /// Takes the step that cannot affect the members, and adds a refusal to the status.
     pub(crate) async fn prepare_restore(&self, choice: &mut Choice) {
+        self.end_retries().await;
         let Some(step) = &choice.preparation else { return };
         let result = tokio::time::timeout(PREPARATION_TIMEOUT, self.execute_restore(step)).await;
         let Ok(Err(error)) = result else { return };
@@ -35,6 +38,24 @@ impl Executor<'_> {
         if let Some(status) = choice.restore.as_mut().filter(|it| !it.phase.is_final()) {
             report_refusal(status, step, &error, &self.cluster.restore_name());
         }
+    }
+
+    /// Lets Kubernetes fail a restore Job whose command has failed too often. The next reconcile repeats a failed write.
+    async fn end_retries(&self) {
+        let Some(job) = &self.seen.start.exhausted_job else { return };
+        let (api, name) = (self.api::<KubeJob>(), job.name_any());
+        let (params, patch) = (PatchParams::default(), Patch::Merge(job_state::giving_up(job)));
+        let result = tokio::time::timeout(PREPARATION_TIMEOUT, api.patch(&name, &params, &patch));
+        if let Ok(Err(error)) = result.await {
+            tracing::warn!(job = name, %error, "the retries of a Job were not ended");
+        }
+    }
+
+    /// Fails while a pod of an earlier restore Job may still write to a PVC, as after a user has deleted that Job.
+    pub(super) async fn check_unused(&self, claim: &str) -> Result<(), StepError> {
+        let pods = lost_restore::pods_on(&self.context.client, self.cluster, claim).await?;
+        let Some(pod) = pods.first().map(Pod::name_any) else { return Ok(()) };
+        Err(StepError::TooEarly(format!("the pod {pod} of an earlier Job may still use {claim}")))
     }
 
     /// Records a failed request on the live PVCs, which outlast the status. Returns whether a PVC still lacks the
@@ -77,9 +98,13 @@ impl Executor<'_> {
                     .await?;
             }
             RestoreStep::StartJob { volume, source: Some(source) } => {
+                self.check_unused(&volume.name).await?;
                 self.start_job(volume, jobs::returning(cluster, object, source, volume)).await?;
             }
-            RestoreStep::StartJob { volume, source: None } => self.start_filling(volume).await?,
+            RestoreStep::StartJob { volume, source: None } => {
+                self.check_unused(&volume.name).await?;
+                self.start_filling(volume).await?;
+            }
             RestoreStep::DeleteJob { uid } => {
                 let same = Preconditions { uid: Some(uid.clone()), resource_version: None };
                 let params = DeleteParams::background().preconditions(same);
@@ -206,6 +231,8 @@ mod tests {
                     let body = request.into_body().collect_bytes().await.unwrap();
                     *last.lock().unwrap() = serde_json::from_slice(&body).unwrap();
                     (409, json!({"reason": "Conflict", "code": 409}))
+                } else if request.uri().path().ends_with("/pods") {
+                    (200, json!({"metadata": {}, "items": []}))
                 } else if request.uri().path().ends_with("/nightly") {
                     let spec = json!({
                         "clusterRef": {"name": "demo"},

@@ -179,6 +179,7 @@ impl Executor<'_> {
         // Delete the earlier Job first. Otherwise a later reconcile could take its success as proof that a new PVC is
         // filled.
         self.delete_earlier_job().await?;
+        self.check_unused(&self.cluster.claim_name(0)).await?;
         self.ensure_first_claim(from_newest.is_some()).await?;
         let mut job = match from_newest {
             Some(from) => {
@@ -233,7 +234,7 @@ impl Executor<'_> {
         if let Some(job) =
             jobs.find(&job_name).await?.filter(|job| belongs_to(job, &self.cluster.uid))
         {
-            // The Job stays until its pod is gone, so two pods never write to the volume.
+            // The Job stays until its pod is gone, also on a lost node. So two pods never write to the volume.
             let preconditions = Some(Preconditions { uid: job.uid(), resource_version: None });
             jobs.delete_opt(
                 &job_name,
@@ -247,6 +248,9 @@ impl Executor<'_> {
 
     /// Deletes the finished restore Job. As long as the Job's pod exists, Kubernetes keeps the first member's PVC, even
     /// if a user deletes that PVC.
+    ///
+    /// An earlier pod of the Job may still run on a lost node. It cannot harm the member, because a restore never
+    /// replaces the finished data directory that the successful pod has left.
     async fn delete_restore(&self) -> Result<(), StepError> {
         if self.seen.observed.restore == Some(Restore::Done) {
             let params = DeleteParams::background();

@@ -7,11 +7,12 @@ use kube::{Api, Client, ResourceExt as _};
 
 use crate::api::keys::ARCHIVER_LABEL;
 use crate::api::v1alpha1::QuorateBackupSchedule;
-use crate::backup::{end_of, job};
+use crate::backup::job;
 use crate::cluster::desired::Cluster;
 use crate::cluster::observed::Observed;
 use crate::cluster::secure::names::Names;
 use crate::cluster::secure::settings::Switches;
+use crate::job_state::end_of;
 use crate::member_client::Members;
 use crate::objects::Find as _;
 

@@ -13,6 +13,7 @@
 
 pub(crate) mod backups;
 mod dialers;
+pub(super) mod lost_restore;
 mod members;
 mod nodes;
 mod overdue;

@@ -9,6 +9,7 @@ use kube::{Api, Client, ResourceExt as _};
 
 use crate::cluster::children::{LostNode, pod_condition};
 use crate::cluster::decide::evidence::{NodeState, node_lost_since};
+use crate::job_state::unready_since;
 use crate::objects::Find as _;
 
 /// The scheduler sets this annotation on a PVC before its volume is provisioned.
@@ -90,13 +91,6 @@ fn single_values(volume: &PersistentVolume) -> Vec<(&str, &String)> {
         return Vec::new();
     };
     term.match_expressions.iter().chain(&term.match_fields).flatten().filter_map(single).collect()
-}
-
-fn unready_since(node: &Node) -> Option<Timestamp> {
-    let conditions = node.status.as_ref()?.conditions.as_ref()?;
-    let ready = conditions.iter().find(|condition| condition.type_ == "Ready")?;
-    let is_lost = ready.status != "True";
-    ready.last_transition_time.as_ref().filter(|_| is_lost).map(|time| time.0)
 }
 
 #[cfg(test)]

@@ -1,9 +1,11 @@
 //! Reads the annotation that requests a restore under the same name, the backup that it names, and its Job.
 
 use k8s_openapi::api::batch::v1::Job as KubeJob;
+use k8s_openapi::jiff::Timestamp;
 use kube::{Api, Client, ResourceExt as _};
 
 use super::backups::find_backup;
+use super::lost_restore;
 use crate::api::keys::{JOB_CLAIM, RESTORE};
 use crate::api::v1alpha1::RestoreRequest;
 use crate::backup::Outcome;
@@ -11,7 +13,8 @@ use crate::cluster::desired::Cluster;
 use crate::cluster::inventory::{Job, Replacement, Request, Role, Source};
 use crate::cluster::manifests::jobs;
 use crate::cluster::observed::{Id, Restore};
-use crate::cluster::state::{Observation, Subject};
+use crate::cluster::state::{Observation, Start, Subject};
+use crate::job_state::End;
 use crate::objects::belongs_to;
 
 /// The status rounds the highest revision up to a multiple of this, so that client writes seldom cause a status update.
@@ -39,7 +42,7 @@ pub(crate) async fn request(
     let Replacement { inventory, request, reported, .. } = &seen.replacement;
     let is_staged = inventory.volumes.iter().any(|volume| volume.role == Role::Staged);
     if request.is_some() || reported.is_some() || is_staged {
-        seen.replacement.job = read_job(client, subject).await?;
+        seen.replacement.job = read_job(client, subject, &mut seen.start).await?;
     }
     Ok(())
 }
@@ -82,7 +85,11 @@ async fn read_request(
     answer(replaces, source)
 }
 
-async fn read_job(client: &Client, subject: &Subject) -> kube::Result<Option<Job>> {
+async fn read_job(
+    client: &Client,
+    subject: &Subject,
+    start: &mut Start,
+) -> kube::Result<Option<Job>> {
     let Subject { children, cluster, .. } = subject;
     let api: Api<KubeJob> = Api::namespaced(client.clone(), &cluster.namespace);
     let found = api.get_opt(&cluster.restore_name()).await?;
@@ -95,15 +102,26 @@ async fn read_job(client: &Client, subject: &Subject) -> kube::Result<Option<Job
     let Some(volume) = volume.or_else(|| children.set.as_ref().map(|_| String::new())) else {
         return Ok(None);
     };
-    let Outcome { end, message, success, .. } = Outcome::of(client, &job).await?;
+    let Outcome { state, end, message, remark, success, .. } = Outcome::of(client, &job).await?;
+    start.exhausted_job = state.is_exhausted.then(|| job.clone());
+    let message = remark.or(message);
     let mut message = message.filter(|_| end.is_some() || success.is_none()).map(jobs::explained);
+    // No member has run on a staged PVC, and a restore can fill another one.
+    let mut staged = children.inventory.volumes.iter().filter(|found| found.role == Role::Staged);
+    if let Some(staged) = staged.find(|found| found.uid == volume)
+        && end.is_none()
+        && success.is_none()
+    {
+        let lost = lost_restore::find(client, cluster, &staged.name, Timestamp::now()).await?;
+        message = lost.map(|lost| lost.message).or(message);
+    }
     let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
-    if end == Some("Failed") && pod.is_some_and(|pod| pod.init_containers.is_some()) {
+    if end == Some(End::Failed) && pod.is_some_and(|pod| pod.init_containers.is_some()) {
         let Cluster { namespace, .. } = cluster;
         let logs = format!("see `kubectl -n {namespace} logs job/{} -c save`", job.name_any());
         message = Some(message.map_or(logs.clone(), |words| format!("{words}; {logs}")));
     }
-    let has_succeeded = end.map(|end| end == "Complete");
+    let has_succeeded = end.map(|end| end == End::Complete);
     let has_auth = has_succeeded == Some(true) && jobs::proves_auth(success.as_ref());
     Ok(Some(Job { uid: job.uid().unwrap_or_default(), volume, has_succeeded, message, has_auth }))
 }

@@ -8,16 +8,18 @@ use kube::{Api, Client, ResourceExt as _};
 use quorate_proto::jobs::Fault;
 
 use super::backups::{find_backup, key_of};
+use super::lost_restore;
 use crate::api::keys::{ACCEPT_BOOTSTRAP, SEARCHED, START_FROM, TEMPLATE_LABEL};
-use crate::api::v1alpha1::{BootstrapPhase, FromBackup, FromNewest, Snapshot};
+use crate::api::v1alpha1::{BootstrapPhase, BootstrapStatus, FromBackup, FromNewest, Snapshot};
 use crate::backup::settings::knows_keys;
-use crate::backup::{self, Outcome, end_of};
+use crate::backup::{self, Outcome};
 use crate::cluster::children::tag;
 use crate::cluster::decide::bootstrap::{self, Attempt, AttemptState, Setting};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::jobs;
 use crate::cluster::observed::{Observed, Restore};
 use crate::cluster::state::{Start, Subject};
+use crate::job_state::{End, end_of};
 use crate::objects::{Find as _, belongs_to};
 use crate::values::tag_of;
 
@@ -37,6 +39,13 @@ pub(super) async fn read(
         // A restore under the same name has ended an unfinished start, so only a final result stays in the status.
         start.bootstrap.reported.take_if(|status| status.phase != BootstrapPhase::Complete);
     }
+    // The command of an earlier reconcile must not outlast its cause.
+    if let Some(status) = &mut start.bootstrap.reported
+        && status.message.starts_with(lost_restore::PREFIX)
+    {
+        let original_seen = status.original_seen;
+        *status = BootstrapStatus { original_seen, ..bootstrap::running(status.target.clone()) };
+    }
     if is_restored || !bootstrap::is_new(observed) {
         return Ok(start);
     }
@@ -45,6 +54,11 @@ pub(super) async fn read(
         observed.restore = start.bootstrap.restore(observed, Timestamp::now());
     } else {
         observed.restore = read_from_backup(client, cluster, &mut start).await?;
+    }
+    if matches!(observed.restore, Some(Restore::Running | Restore::NotStarted(_))) {
+        // The cluster is new, so no member has run on its first PVC.
+        let claim = cluster.claim_name(0);
+        start.lost = lost_restore::find(client, cluster, &claim, Timestamp::now()).await?;
     }
     Ok(start)
 }
@@ -99,11 +113,11 @@ fn setting(cluster: &Cluster, choice: Option<&str>) -> Setting {
 }
 
 pub(crate) fn state_of(job: &Job, outcome: Outcome) -> AttemptState {
-    let Outcome { end, message, is_stuck, fault, failure, success, .. } = outcome;
+    let Outcome { end, message, remark, is_stuck, fault, failure, success, .. } = outcome;
     match end {
-        None if is_stuck => AttemptState::Stuck(message.unwrap_or_default()),
+        None if is_stuck => AttemptState::Stuck(remark.or(message).unwrap_or_default()),
         None => AttemptState::Running,
-        Some("Complete") => AttemptState::Succeeded(success.unwrap_or_default()),
+        Some(End::Complete) => AttemptState::Succeeded(success.unwrap_or_default()),
         Some(_) => {
             let mut report = failure.unwrap_or_default();
             report.fault = fault.or(Some(Fault::Other));
@@ -129,7 +143,8 @@ async fn read_from_backup(
     let job = job.filter(|job| !waits_with_old_settings(job, cluster));
     // A PVC without a Job may be left from an attempt that was interrupted before it created the Job.
     let Some(job) = job else { return usable_restore(client, cluster).await };
-    let Outcome { end, message, success, .. } = Outcome::of(client, &job).await?;
+    let Outcome { state, end, message, remark, success, .. } = Outcome::of(client, &job).await?;
+    start.exhausted_job = state.is_exhausted.then(|| job.clone());
     let key = cluster.spec.bootstrap.from_backup.as_ref().and_then(FromBackup::encryption);
     let is_corrected = cluster.restored_archive().is_some_and(|archive| {
         let has_other_key =
@@ -138,10 +153,10 @@ async fn read_from_backup(
     });
     Ok(Some(match end {
         None => {
-            start.obstacle = message.filter(|_| success.is_none());
+            start.obstacle = remark.or(message).filter(|_| success.is_none());
             Restore::Running
         }
-        Some("Complete") => {
+        Some(End::Complete) => {
             start.has_auth = jobs::proves_auth(success.as_ref());
             start.newer_backup = jobs::newer_backup(success.as_ref());
             Restore::Done

@@ -37,13 +37,16 @@ use self::remarks::Remarks;
 use self::routine::CREATING;
 use self::situation::Situation;
 use super::decide::step::{Plan, Step};
+use super::decide::wait::Wait;
 use super::decide::{self, Choice, bootstrap};
 use super::desired::Cluster;
 use super::observed::Id;
 use super::state::{Applied, Observation, Start, Subject};
 use super::topology::MEMBERS_MIN;
 use crate::api::reasons;
-use crate::api::v1alpha1::{ClusterStatus, Phase, RECOVERABLE, SecurityStatus};
+use crate::api::v1alpha1::{
+    BootstrapPhase, BootstrapStatus, ClusterStatus, Phase, RECOVERABLE, SecurityStatus,
+};
 pub use crate::compat::cluster::status::{Facts, failed, status};
 use crate::conditions::{Finding, condition, condition_in};
 
@@ -88,13 +91,11 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
 
     // A restore and a repeated bootstrap consist of many short steps. The conditions describe each of them as one wait,
     // so that they do not flap. `operation` still records the step itself, because other operator processes rely on it.
-    let bootstrap = start.bootstrap.next_status(cluster, observed, &choice.plan);
+    let mut bootstrap = start.bootstrap.next_status(cluster, observed, &choice.plan);
     let is_switch = matches!(choice.plan, Plan::Do(Step::Switch(_)));
     let described = match is_switch {
         true => Plan::Wait(decide::switching(choice.restore.as_ref())),
-        false => {
-            start.bootstrap.described_plan(cluster, observed, &choice.plan, bootstrap.as_ref())
-        }
+        false => described_start(inputs, bootstrap.as_mut()),
     };
     let health = health::describe(&Situation { plan: &described, ..situation });
     let operation = health::operation(&situation);
@@ -144,6 +145,25 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
         revision_bound: Some(replacement.highest_revision).filter(|bound| *bound > 0),
         ..health
     }
+}
+
+/// Returns the plan that the conditions of a new cluster describe. A lost node replaces the message of `bootstrap` too,
+/// because no Job works or tries again meanwhile.
+fn described_start(inputs: &Inputs, bootstrap: Option<&mut BootstrapStatus>) -> Plan {
+    let Observation { observed, start, .. } = inputs.seen;
+    let plan = &inputs.choice.plan;
+    let is_filling =
+        matches!(plan, Plan::Wait(Wait::Restoring) | Plan::Do(Step::StartRestore { .. }));
+    let Some(lost) = start.lost.as_ref().filter(|_| is_filling) else {
+        let cluster = &inputs.subject.cluster;
+        return start.bootstrap.described_plan(cluster, observed, plan, bootstrap.as_deref());
+    };
+    let phase = if lost.is_overdue { BootstrapPhase::Failed } else { BootstrapPhase::Running };
+    if let Some(status) = bootstrap {
+        status.phase = phase;
+        status.message.clone_from(&lost.message);
+    }
+    Plan::Wait(Wait::Bootstrapping { phase, message: lost.message.clone() })
 }
 
 fn remarks(Inputs { subject, seen, applied, .. }: &Inputs) -> Remarks {

@@ -296,20 +296,17 @@ fn finish(
         let restorers: Vec<Pod> =
             kubectl.list(&cluster::job_selector(&format!("{name}-restore")))?;
         let cluster = cluster::refresh(kubectl, cluster)?;
-        Ok(
-            match (cluster::settling(&cluster, &pods), restorers.iter().find_map(cluster::obstacle))
-            {
-                (Poll::Done(()), _) if awaits_passwords(&cluster, &pods) => {
-                    Poll::Blocked("the members do not accept passwords yet".to_owned(), LONG)
-                }
-                (Poll::Done(()), _) if record.is_verified => Poll::Done(None),
-                (Poll::Done(()), _) => Poll::Done(Some(own_hash(kubectl, &cluster, revision)?)),
-                (_, Some((text, patience))) | (Poll::Blocked(text, patience), _) => {
-                    Poll::Blocked(text, patience)
-                }
-                (Poll::Working(text), _) => Poll::Working(text),
-            },
-        )
+        Ok(match (cluster::settling(&cluster, &pods), cluster::job_obstacle(&restorers)) {
+            (Poll::Done(()), _) if awaits_passwords(&cluster, &pods) => {
+                Poll::Blocked("the members do not accept passwords yet".to_owned(), LONG)
+            }
+            (Poll::Done(()), _) if record.is_verified => Poll::Done(None),
+            (Poll::Done(()), _) => Poll::Done(Some(own_hash(kubectl, &cluster, revision)?)),
+            (_, Some((text, patience))) | (Poll::Blocked(text, patience), _) => {
+                Poll::Blocked(text, patience)
+            }
+            (Poll::Working(text), _) => Poll::Working(text),
+        })
     })
     .or_else(|error| fail(format!("{error}\nRepeat this command to continue. {start_over}")))?;
     let current = source

@@ -281,7 +281,10 @@ fn restoring(cluster: QuorateCluster, pods: &[Pod], request: &str) -> Result<Pol
         };
     };
     let state = format!("{:?}: {}", status.phase, status.message);
-    let obstacle = pods.iter().find_map(cluster::obstacle);
+    let obstacle = match status.phase {
+        Phase::Restoring => cluster::job_obstacle(pods),
+        _ => pods.iter().find_map(cluster::obstacle),
+    };
     Ok(match (status.phase, obstacle) {
         (Phase::Complete, _) => Poll::Done(cluster),
         (Phase::Failed | Phase::Ignored, _) => return fail(&status.message),

@@ -86,7 +86,7 @@ pub(super) fn follow(kubectl: &Kubectl, cluster: &QuorateCluster, options: &Opti
             kubectl.list(&cluster::job_selector(&format!("{name}-restore")))?;
         let now = cluster::refresh(kubectl, cluster)?;
         has_started = !cluster::id(&now).is_empty();
-        Ok(match (cluster::settling(&now, &pods), restorers.iter().find_map(cluster::obstacle)) {
+        Ok(match (cluster::settling(&now, &pods), cluster::job_obstacle(&restorers)) {
             (Poll::Working(_), Some((text, patience))) => Poll::Blocked(text, patience),
             (poll, _) => poll,
         })

@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::batch::v1::JobSpec;
+use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::jiff::Timestamp;
 use quorate_proto::jobs::exit;
 use quorate_proto::targets::Listing;
 use serde::Deserialize as _;
@@ -17,6 +18,7 @@ use super::objects::default_cluster;
 use crate::api::keys::{DEFAULTS, IMAGE};
 use crate::api::v1alpha1::{Image, QuorateCluster, Store, Target};
 use crate::backup::job;
+use crate::job_state::{JobFailure, JobState, LostNodes, command_exit};
 use crate::plugin::cluster;
 use crate::plugin::error::{Error, Result, fail};
 use crate::plugin::kinds::{Kind, WithStatus as _};
@@ -25,7 +27,6 @@ use crate::plugin::temporary::Temporary;
 use crate::plugin::text::ValueExt as _;
 use crate::plugin::wait::{self, BRIEF, OPERATOR, Poll};
 
-const JOBS: &str = "jobs.batch";
 const PREFIX: &str = "quorate-list";
 /// Kubernetes deletes a finished Job after this time, if the plugin has lost its connection.
 const FINISHED_SECONDS: i32 = 300;
@@ -50,7 +51,7 @@ pub(super) fn list(
     }
     let spec = spec(&cluster, target, kubectl.time_left());
     let manifest = json!({"apiVersion": "batch/v1", "kind": "Job", "spec": spec});
-    let job = Temporary::create(kubectl, JOBS, PREFIX, manifest)?;
+    let job = Temporary::create(kubectl, Job::RESOURCE, PREFIX, manifest)?;
     let listing = wait::until(kubectl, || poll(kubectl, &job.object, target))?;
     Ok((listing, job.object.text("/metadata/namespace").to_owned()))
 }
@@ -97,7 +98,16 @@ fn spec(cluster: &QuorateCluster, target: &Target, time_left: Duration) -> JobSp
 }
 
 fn poll(kubectl: &Kubectl, job: &Value, target: &Target) -> Result<Poll<Listing>> {
+    // The state of the Job only adds detail, so the caller needs no right to read the Job, or its nodes.
+    let found = kubectl.find::<Job>(job.name());
     let pods: Vec<Pod> = kubectl.list(&cluster::job_selector(job.name()))?;
+    if let Ok(Some(job)) = found {
+        let state = JobState::of(&job, &pods, &LostNodes::new(), Timestamp::now());
+        if state.failure == Some(JobFailure::Disruption) {
+            let cause = state.describe_failure(&job, &pods).unwrap_or_default();
+            return fail(format!("{cause}; repeat this command"));
+        }
+    }
     let Some(pod) = pods.first() else {
         return Ok(match warning(kubectl, job.uid()) {
             Some(refusal) => Poll::Blocked(format!("the Job gets no pod: {refusal}"), BRIEF),
@@ -105,8 +115,7 @@ fn poll(kubectl: &Kubectl, job: &Value, target: &Target) -> Result<Poll<Listing>
         });
     };
     // A sidecar can keep the Job running, so the end of the container counts.
-    let state = cluster::container(pod, job::CONTAINER).and_then(|it| it.state.as_ref());
-    if let Some(end) = state.and_then(|state| state.terminated.as_ref()) {
+    if let Some(end) = command_exit(pod) {
         let logs = kubectl.run(&["logs", pod.name(), "--container", job::CONTAINER])?;
         return read(end.exit_code, end.reason.as_deref(), &logs).map(Poll::Done);
     } else if cluster::has_phase(pod, "Failed") {

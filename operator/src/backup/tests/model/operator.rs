@@ -138,6 +138,7 @@ impl Objects {
                 spec: archiver.spec.template.spec.clone().unwrap(),
                 status,
                 cause: None,
+                awaits_new_node: false,
                 fault: None,
             }
         });

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
@@ -19,6 +20,7 @@ use crate::backup::job;
 use crate::backup::observed::Run;
 use crate::backup::outcome::Outcome;
 use crate::backup::plan::Kind;
+use crate::job_state::{End, JobState, LostNodes};
 use crate::owners::{belongs_to, owned_by};
 
 pub(super) struct World {
@@ -218,10 +220,10 @@ impl World {
             }
             let mut job = self.objects.runs[at].job.clone();
             let outcome = match self.troubles.pods_are_stuck {
-                true => Outcome::read(&job, &[], Some("no node fits".to_owned()), self.now),
+                true => self.read(&job, &[], Some("no node fits".to_owned())),
                 false => self.finish(&mut job),
             };
-            if outcome.end == Some("Complete") {
+            if outcome.end == Some(End::Complete) {
                 let owns = |owner: &&mut CronJob| belongs_to(&job, &owner.uid().unwrap());
                 if let Some(owner) = self.objects.cron_jobs.iter_mut().find(owns) {
                     owner.status.get_or_insert_default().last_successful_time =
@@ -272,7 +274,11 @@ impl World {
         let container = json!({"name": job::CONTAINER, "state": {"terminated": exit}});
         let pod =
             (!loses_pod).then(|| typed(json!({"status": {"containerStatuses": [container]}})));
-        Outcome::read(job, pod.as_slice(), None, self.now)
+        self.read(job, pod.as_slice(), None)
+    }
+
+    fn read(&self, job: &Job, pods: &[Pod], obstacle: Option<String>) -> Outcome {
+        Outcome::read(job, pods, JobState::of(job, pods, &LostNodes::new(), self.now), obstacle)
     }
 
     /// Saves the cluster that has the name now, even if the Job was made for its predecessor.

@@ -16,6 +16,7 @@ use crate::backup::volume::join_archiver;
 use crate::backup::{Outcome, backoff, secret_versions};
 use crate::cluster::desired::Cluster;
 use crate::cluster::observe::start::state_of;
+use crate::job_state::JobFailure;
 use crate::objects::{Find as _, belongs_to, delete_exactly, find_for_cluster, reason};
 
 /// Starts or deletes the Job, and returns the forecast. An error shows in the forecast, and delays no repair.
@@ -81,12 +82,18 @@ pub(crate) async fn keep(client: &Client, object: &QuorateCluster, cluster: &Clu
 
 async fn read_check(client: &Client, job: &Job) -> kube::Result<Check> {
     let annotation = |key| job.annotations().get(key).cloned().unwrap_or_default();
+    let mut outcome = Outcome::of(client, job).await?;
+    // An obstacle would end `Recoverable`, but an autoscaler may still add a node.
+    outcome.is_stuck &= !outcome.state.awaits_new_node();
+    // A lost pod says nothing about the backups, and Kubernetes does not replace that pod. Without its settings the check
+    // counts as outdated, so the rules replace its Job and record no result. That is safe, because a check only reads.
+    let is_lost = outcome.end.and(outcome.state.failure) == Some(JobFailure::Disruption);
     Ok(Check {
-        settings: annotation(TEMPLATE_LABEL),
+        settings: if is_lost { String::new() } else { annotation(TEMPLATE_LABEL) },
         backups: annotation(AFTER_BACKUPS),
         secrets: job.annotations().get(SECRET_VERSIONS).cloned(),
         started: job.creation_timestamp(),
-        state: state_of(job, Outcome::of(client, job).await?),
+        state: state_of(job, outcome),
     })
 }
 

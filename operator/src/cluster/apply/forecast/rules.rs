@@ -381,7 +381,7 @@ impl Facts<'_> {
         });
         let is_overdue =
             check.is_some_and(|check| self.age(check.started.as_ref()) > CHECK_TIME_MAX);
-        // A new pod may briefly wait for its node.
+        // A new pod may briefly wait for its volume or its image.
         let slow = check.filter(|check| self.age(check.started.as_ref()) > RETRY_MIN);
         match (slow.map(|check| &check.state), result) {
             (Some(AttemptState::Stuck(obstacle)), _) => cannot_check(obstacle),
