@@ -51,7 +51,7 @@ pub(crate) const PASSWORD_FOR: &str = "quorate.io/password-for";
 
 /// On the pods, PVCs and other objects of a cluster: the cluster's name.
 pub const CLUSTER_LABEL: &str = "quorate.io/cluster";
-/// On a PVC: the UID of the cluster object that made or adopted it. A schedule's Job and its backup have this key as an annotation.
+/// On a PVC: the UID of the cluster object that made or adopted it. A backup Job and the backup of a schedule have this key as an annotation.
 pub const CLUSTER_UID_LABEL: &str = "quorate.io/cluster-uid";
 /// On a PVC: the ID of the cluster whose data a restore has replaced. The operator never deletes such a PVC.
 pub const FORMER_CLUSTER: &str = "quorate.io/former-cluster";
@@ -155,6 +155,8 @@ pub(crate) const SETTINGS: &str = "quorate.io/settings";
 /// On a Job that deletes, verifies or forecasts: a hash of the resource versions of its Secrets. A change ends the pause
 /// after a failure.
 pub(crate) const SECRET_VERSIONS: &str = "quorate.io/secret-versions";
+/// On the Job of a single backup: the cluster's ID when the Job was created.
+pub(crate) const CLUSTER_ID: &str = "quorate.io/cluster-id";
 /// On a schedule's Job: the target as JSON. The schedule may have another one when the Job gets its record.
 pub(crate) const TARGET: &str = "quorate.io/target";
 /// On an archiver's pod: the MiB that the operator chose for staging a base.

@@ -27,7 +27,7 @@ use super::observed::{
     ObservedCronJob, Run, Surroundings,
 };
 use super::outcome::{self, Outcome};
-use super::state::{has_ended, is_inherited};
+use super::state::{ClientService, has_ended, is_inherited};
 use super::{legacy, names};
 use crate::api::keys::{
     ARCHIVER_LABEL, ARCHIVER_PORT, CHECKS_LABEL, COMMON_VERSION, FORECASTS_LABEL, SCHEDULE_LABEL,
@@ -118,12 +118,17 @@ impl Observer<'_> {
         }
         let mut schedules = Vec::new();
         let is_single = !backup.labels().contains_key(SCHEDULE_LABEL);
-        if is_running && is_single && backup.store().encryption.is_none() {
+        let saved_id = run.as_ref().and_then(|run| run.outcome.success.as_ref()?.cluster.as_ref());
+        let present_id =
+            cluster.as_ref().and_then(|found| found.status.as_ref()?.cluster_id.as_ref());
+        let may_be_plaintext = is_single && backup.store().encryption.is_none();
+        let may_be_foreign = saved_id.is_some() && saved_id != present_id;
+        if is_running && (may_be_plaintext || may_be_foreign) {
             let api = self.api::<QuorateBackupSchedule>();
             schedules = find_for_cluster(&api, &backup.spec.cluster_ref.name).await?.items;
         }
-        let has_service = run.is_none() && self.has_service(cluster.as_ref()).await?;
-        Ok(ObservedBackup { backup, has_service, run, schedules, cluster, held_volumes })
+        let service = self.service(cluster.as_ref().filter(|_| run.is_none())).await?;
+        Ok(ObservedBackup { backup, service, run, schedules, cluster, held_volumes })
     }
 
     /// `saves` is the CronJob with the name of the schedule, which the caller has read first.
@@ -144,18 +149,18 @@ impl Observer<'_> {
         // The Jobs are read after their records and their CronJobs.
         let mut targets = Vec::from_iter(backups.iter().map(|backup| &backup.spec.target));
         targets.push(&schedule.spec.target);
-        let (jobs, held_volumes, archiver, has_service) = tokio::join!(
+        let (jobs, held_volumes, archiver, service) = tokio::join!(
             Box::pin(self.jobs(schedule, &backups)),
             Box::pin(self.held_volumes(targets)),
             Box::pin(self.archiver(schedule)),
-            Box::pin(self.has_service(cluster.as_ref())),
+            Box::pin(self.service(cluster.as_ref())),
         );
         let schedule = schedule.clone();
         Ok(Observed {
             schedule,
             backups,
             cluster,
-            has_service: has_service?,
+            service: service?,
             jobs: jobs?,
             cron_jobs,
             archiver,
@@ -164,9 +169,10 @@ impl Observer<'_> {
         })
     }
 
-    async fn has_service(&self, cluster: Option<&QuorateCluster>) -> kube::Result<bool> {
-        let Some(cluster) = cluster else { return Ok(false) };
-        Ok(self.api::<Service>().find_metadata(&cluster.name_any()).await?.is_some())
+    async fn service(&self, cluster: Option<&QuorateCluster>) -> kube::Result<ClientService> {
+        let Some(cluster) = cluster else { return Ok(ClientService::Missing) };
+        let found = self.api::<Service>().find_metadata(&cluster.name_any()).await?;
+        Ok(ClientService::of(cluster, found.as_ref()))
     }
 
     async fn archiver(&self, schedule: &QuorateBackupSchedule) -> ObservedArchiver {

@@ -13,6 +13,7 @@ use super::backoff::SecretVersions;
 use super::job;
 use super::outcome::Outcome;
 use super::plan::{Action, Kind};
+use super::state::ClientService;
 use crate::api::v1alpha1::{QuorateBackup, QuorateBackupSchedule, QuorateCluster, Target};
 use crate::job_state::{self, End};
 
@@ -23,8 +24,7 @@ pub(super) struct Observed {
     pub(super) backups: Vec<QuorateBackup>,
     /// Read after `backups`. So the cluster existed after the end of each backup that is finished there.
     pub(super) cluster: Option<QuorateCluster>,
-    /// Whether the cluster has its client Service, which a new cluster gets only once auth is on.
-    pub(super) has_service: bool,
+    pub(super) service: ClientService,
     pub(super) jobs: Jobs,
     pub(super) cron_jobs: CronJobs,
     pub(super) archiver: ObservedArchiver,
@@ -36,11 +36,12 @@ pub(super) struct Observed {
 /// A single backup, or one record of a schedule.
 pub(super) struct ObservedBackup {
     pub(super) backup: QuorateBackup,
-    /// Whether the cluster has its client Service. Once the backup has a Job or has ended, this is not read, and false.
-    pub(super) has_service: bool,
+    /// Once the backup has a Job or has ended, the Service is not read, and counts as missing.
+    pub(super) service: ClientService,
     /// The Job with the name of the backup.
     pub(super) run: Option<Run>,
-    /// The schedules that may name the cluster. Only read for an unfinished single backup without a key.
+    /// The schedules that may name the cluster. Only read for an unfinished backup that is single and has no key, or whose
+    /// Job has reported another cluster ID than the present one.
     pub(super) schedules: Vec<QuorateBackupSchedule>,
     /// Only read while the backup is unfinished.
     pub(super) cluster: Option<QuorateCluster>,

@@ -1,16 +1,36 @@
 //! Reads from a backup how it ended, and from a cluster whether a Job can save it. Pure.
 
 use k8s_openapi::jiff::SignedDuration;
-use kube::ResourceExt as _;
+use kube::{Resource, ResourceExt as _};
 use quorate_proto::jobs::KEY_VARIABLE;
 
 use super::settings::{self, knows_keys};
 use crate::api::keys::{ARCHIVE, DELETE, IMAGE, ORIGIN};
 use crate::api::v1alpha1::{BackupStatus, Encryption, QuorateBackup, QuorateCluster, Snapshot};
+use crate::owners::{belongs_to, is_left_by};
 use crate::pods::pod_error;
 
 /// The clocks of the operator and the API servers differ by less.
 pub(super) const SKEW: SignedDuration = SignedDuration::from_secs(60);
+
+/// The Service with the name of a cluster, which backup Jobs and archivers dial.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ClientService {
+    /// A new cluster gets its Service only once auth is on.
+    Missing,
+    /// The cluster owns the Service, or adopts it as an orphan.
+    Own,
+    Foreign,
+}
+
+impl ClientService {
+    pub(super) fn of(cluster: &QuorateCluster, service: Option<&impl Resource>) -> Self {
+        let Some(service) = service else { return Self::Missing };
+        let is_own = belongs_to(service, &cluster.uid().unwrap_or_default())
+            || is_left_by(&cluster.name_any(), service);
+        if is_own { Self::Own } else { Self::Foreign }
+    }
+}
 
 /// Returns whether a backup has ended, well or not.
 pub(super) fn is_finished(status: &BackupStatus) -> bool {
@@ -113,8 +133,16 @@ pub(super) fn obstacle(cluster: &QuorateCluster) -> Option<String> {
 /// The operator creates the client Service only after it has enabled auth, which can be minutes after the first member
 /// has reported the cluster's ID. A pod that started in between would fail to resolve the Service's name, and the
 /// operator would warn about a cluster that has no fault.
-pub(super) fn lack_of_service(cluster: &QuorateCluster, has_service: bool) -> Option<String> {
-    (!has_service).then(|| format!("the cluster {} has no client Service yet", cluster.name_any()))
+pub(super) fn lack_of_service(cluster: &QuorateCluster, service: ClientService) -> Option<String> {
+    let name = cluster.name_any();
+    match service {
+        ClientService::Own => None,
+        ClientService::Missing => Some(format!("the cluster {name} has no client Service yet")),
+        ClientService::Foreign => Some(format!(
+            "the Service {name} belongs to something else, so a backup would save another store; delete that \
+             Service, or give the cluster another name"
+        )),
+    }
 }
 
 /// Returns why the Jobs of a cluster must not write with this key, or without a key.

@@ -18,7 +18,9 @@ use crate::api::v1alpha1::{
 };
 use crate::backup::observed::{Jobs, ObservedCronJob, Run};
 use crate::backup::plan::{Action, Answer, Kind};
-use crate::backup::state::{has_ended, is_saved, lack_of_quorum, location, settings_error};
+use crate::backup::state::{
+    ClientService, has_ended, is_saved, lack_of_quorum, location, settings_error,
+};
 use crate::backup::{job, names};
 use crate::owners::{belongs_to, is_orphan, owned_by, to_apply};
 use crate::pods;
@@ -203,7 +205,7 @@ pub(super) fn start_first(
         && have_all_failed
         && failed.is_none_or(|failed| is_retry_due(draft, cluster, failed));
     let can_succeed = draft.status.target_check.as_ref().is_some_and(|check| check.passed)
-        && observed.has_service
+        && observed.service == ClientService::Own
         && lack_of_quorum(cluster).or_else(|| settings_error(cluster)).is_none();
     let owner = observed.cron_jobs.saves.as_ref().map(|found| &found.object);
     let owner = owner.filter(|found| belongs_to(*found, &schedule.uid().unwrap_or_default()));

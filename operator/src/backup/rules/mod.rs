@@ -7,6 +7,7 @@ mod check;
 pub(super) mod cron_jobs;
 mod draft;
 mod lineage;
+mod provenance;
 pub(super) mod records;
 mod retention;
 mod selection;
@@ -25,7 +26,8 @@ use super::health::Health;
 use super::observed::{Observed, Restart};
 use super::plan::{Answers, Decision, Plan};
 use super::state::{
-    is_asleep, is_inherited, is_saved, key_obstacle, lack_of_service, obstacle, settings_error,
+    ClientService, is_asleep, is_inherited, is_saved, key_obstacle, lack_of_service, obstacle,
+    settings_error,
 };
 use super::{forecast, job};
 use crate::api::v1alpha1::{QuorateBackup, QuorateBackupSchedule, QuorateCluster, ScheduleStatus};
@@ -122,7 +124,7 @@ pub(super) fn decide(observed: &Observed, answers: &Answers, now: Timestamp) -> 
         let is_available = has(cluster, "Available");
         let is_starting = !cluster.spec.hibernated && !is_available;
         let is_stopping = cluster.spec.hibernated && is_available;
-        let awaits_service = is_available && !observed.has_service;
+        let awaits_service = is_available && observed.service != ClientService::Own;
         is_starting || is_stopping || awaits_service
     });
     let status = health.describe(status, &schedule, now);
@@ -205,6 +207,7 @@ fn has(cluster: &QuorateCluster, condition: &str) -> bool {
 enum Suspension {
     Cluster(String),
     Key(String),
+    ForeignService(String),
 }
 
 /// Returns the cluster, or why the schedule is suspended.
@@ -214,9 +217,13 @@ fn usable(observed: &Observed) -> Result<&QuorateCluster, Suspension> {
     let cluster = cluster
         .as_ref()
         .ok_or_else(|| Suspension::Cluster(format!("there is no QuorateCluster {name}")))?;
+    // The predecessor of a new cluster owns the Service until Kubernetes collects it, so a start comes first.
+    let foreign = lack_of_service(cluster, observed.service)
+        .filter(|_| observed.service == ClientService::Foreign);
     obstacle(cluster)
-        .or_else(|| start_obstacle(observed, cluster))
         .map(Suspension::Cluster)
+        .or_else(|| foreign.map(Suspension::ForeignService))
+        .or_else(|| start_obstacle(observed, cluster).map(Suspension::Cluster))
         .or_else(|| key_obstacle(cluster, schedule.store().encryption).map(Suspension::Key))
         .map_or(Ok(cluster), Err)
 }
@@ -234,7 +241,7 @@ fn start_obstacle(observed: &Observed, cluster: &QuorateCluster) -> Option<Strin
     if is_running || observed.schedule.spec.suspend {
         None
     } else if has(cluster, "Available") {
-        lack_of_service(cluster, observed.has_service)
+        lack_of_service(cluster, observed.service)
     } else {
         Some(format!("the cluster {} does not serve yet", cluster.name_any()))
     }
@@ -252,6 +259,9 @@ fn suspend(draft: &mut Draft, cause: Suspension) {
     match cause {
         Suspension::Key(cause) => {
             draft.health.fail("SpecRefused", Some(format!("suspended: {cause}")));
+        }
+        Suspension::ForeignService(cause) => {
+            draft.health.fail("NameTaken", Some(format!("suspended: {cause}")));
         }
         Suspension::Cluster(cause) if is_intended => {
             draft.health.wait("WaitingForCluster", &cause);

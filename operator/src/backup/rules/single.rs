@@ -4,9 +4,10 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
-use quorate_proto::jobs::{Fault, WarningKind};
+use quorate_proto::jobs::{Fault, Report, WarningKind};
 use serde_json::json;
 
+use super::provenance::{self, Provenance};
 use crate::api::keys::{ORIGIN, RESULT, SCHEDULE_LABEL};
 use crate::api::times::AnyTime;
 use crate::api::v1alpha1::{BackupStatus, LastBackup, QuorateBackup, QuorateCluster};
@@ -167,18 +168,16 @@ fn advance(observed: &ObservedBackup, plan: &mut Plan, now: Timestamp) -> Backup
                 format!("the Job {name} belongs to something else; give the backup another name");
             (Some(End::Failed), Some(text))
         }
-        Some(Run { outcome: Outcome { end: end @ Some(End::Complete), success, .. }, .. }) => {
-            let report = success.clone().unwrap_or_default();
-            // Without its report, a backup is not known to be current.
-            let is_stale = report.warns_of(WarningKind::PossiblyStale) || report.revision.is_none();
-            status.possibly_stale = is_stale.then_some(true);
-            let of_job = report.warning_text().as_deref().map(one_line);
-            let warnings = of_job.into_iter().chain(plaintext_warning(observed));
-            status.warning = warnings.reduce(|first, second| format!("{first}; {second}"));
-            status.cluster_id = report.cluster;
-            status.revision = report.revision;
-            status.size = report.size;
-            (*end, None)
+        Some(Run { job, outcome }) if outcome.end == Some(End::Complete) => {
+            let report = outcome.success.clone().unwrap_or_default();
+            match Provenance::of(report.cluster.as_ref(), job, observed) {
+                Provenance::Accepted => {
+                    describe_snapshot(&mut status, report, observed);
+                    (outcome.end, None)
+                }
+                Provenance::Undecided(text) => (None, Some(text)),
+                Provenance::Foreign(text) => (Some(End::Failed), Some(text)),
+            }
         }
         Some(Run { outcome, .. }) => {
             let unknown = outcome.end.map(|_| "the Job failed; see its Events".to_owned());
@@ -192,9 +191,25 @@ fn advance(observed: &ObservedBackup, plan: &mut Plan, now: Timestamp) -> Backup
     }
 }
 
+/// Copies the report of a successful Job into the status.
+fn describe_snapshot(status: &mut BackupStatus, report: Report, observed: &ObservedBackup) {
+    // Without its report, a backup is not known to be current.
+    let is_stale = report.warns_of(WarningKind::PossiblyStale) || report.revision.is_none();
+    status.possibly_stale = is_stale.then_some(true);
+    let of_job = report.warning_text().as_deref().map(one_line);
+    let warnings = of_job.into_iter().chain(plaintext_warning(observed));
+    status.warning = warnings.reduce(|first, second| format!("{first}; {second}"));
+    status.cluster_id = report.cluster;
+    status.revision = report.revision;
+    status.size = report.size;
+}
+
 /// A backup never takes the key of a schedule, because its manifest has always meant plaintext.
 fn plaintext_warning(observed: &ObservedBackup) -> Option<String> {
-    let spec = &observed.backup.spec;
+    let (backup, spec) = (&observed.backup, &observed.backup.spec);
+    if backup.labels().contains_key(SCHEDULE_LABEL) || backup.store().encryption.is_some() {
+        return None;
+    }
     observed.schedules.iter().find_map(|schedule| {
         let secret = &schedule.store().encryption?.secret_ref.name;
         let is_beside = schedule.spec.cluster_ref == spec.cluster_ref
@@ -222,9 +237,7 @@ fn start(observed: &ObservedBackup, location: &str, plan: &mut Plan) -> Option<S
         .or_else(|| match member {
             // The Job connects to a named member directly, without the client Service.
             Some(member) => unknown(member, cluster),
-            None => {
-                lack_of_quorum(cluster).or_else(|| lack_of_service(cluster, observed.has_service))
-            }
+            None => lack_of_quorum(cluster).or_else(|| lack_of_service(cluster, observed.service)),
         });
     if obstacle.is_some() {
         return obstacle;
@@ -233,9 +246,9 @@ fn start(observed: &ObservedBackup, location: &str, plan: &mut Plan) -> Option<S
     if observed.held_volumes.has(store.target) {
         job::share_volume(&mut spec, store.target);
     }
-    let job =
-        Job { metadata: owned_by(backup, &backup.name_any()), spec: Some(spec), status: None };
-    plan.attempt(Action::create(&job))
+    let mut metadata = owned_by(backup, &backup.name_any());
+    metadata.annotations = Some(provenance::annotations(cluster));
+    plan.attempt(Action::create(&Job { metadata, spec: Some(spec), status: None }))
 }
 
 /// Returns an error if a cluster has no member of this name.

@@ -204,7 +204,7 @@ async fn first_backup_succeeds_once_for_each_cluster() {
     site.kube.delete("services", "demo");
     site.check("NoSuchKey").await;
     assert!(saves().is_empty(), "the Service comes first");
-    site.kube.create("services", json!({"metadata": {"name": "demo"}}));
+    site.kube.create("services", super::orphaned_service());
     site.settle().await;
     let [failed] = saves().try_into().unwrap();
     site.end(&failed, 1, "no member has answered").await;

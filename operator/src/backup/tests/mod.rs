@@ -16,7 +16,7 @@ use kube::runtime::events::{Recorder, Reporter};
 use serde_json::{Value, json};
 
 use self::kubernetes::Kubernetes;
-use crate::api::keys::{CHECKS_LABEL, IMAGE, KEY_VERSION};
+use crate::api::keys::{CHECKS_LABEL, CLUSTER_LABEL, IMAGE, KEY_VERSION};
 use crate::api::v1alpha1::Image;
 use crate::context::Context;
 
@@ -34,6 +34,12 @@ struct Site {
 
 fn available(status: &str) -> Value {
     json!([{"type": "Available", "status": status, "reason": "", "message": "", "lastTransitionTime": LONG_AGO}])
+}
+
+/// Returns a client Service that each cluster of its name adopts.
+fn orphaned_service() -> Value {
+    let labels = json!({CLUSTER_LABEL: "demo", "app.kubernetes.io/managed-by": "quorate-operator"});
+    json!({"metadata": {"name": "demo", "labels": labels}})
 }
 
 fn key(secret: &str) -> Value {
@@ -92,7 +98,7 @@ impl Site {
                 "target": {"s3": {"bucket": "b", "credentialsSecretRef": {"name": "s3"}}},
             }}),
         );
-        kube.create("services", json!({"metadata": {"name": "demo"}}));
+        kube.create("services", orphaned_service());
         let site = Self { kube, context };
         site.change(SCHEDULES, spec).await;
         site

@@ -111,7 +111,7 @@ fn restored_record_keeps_its_warnings() {
     restored["status"].take();
     let observed = ObservedBackup {
         backup: serde_json::from_value(restored).unwrap(),
-        has_service: false,
+        service: crate::backup::state::ClientService::Missing,
         run: None,
         schedules: Vec::new(),
         cluster: None,

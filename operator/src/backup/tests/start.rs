@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{BACKUPS, CLUSTERS, SCHEDULES, Site, assert_says, available};
+use super::{BACKUPS, CLUSTERS, SCHEDULES, Site, assert_says, available, orphaned_service};
 
 impl Site {
     /// Returns a site as after one `kubectl apply` of a cluster and its schedule, before the schedule's first reconcile.
@@ -19,7 +19,7 @@ impl Site {
 
     fn set_service(&self, exists: bool) {
         match exists {
-            true => self.kube.create("services", json!({"metadata": {"name": "demo"}})),
+            true => self.kube.create("services", orphaned_service()),
             false => self.kube.delete("services", "demo"),
         };
     }
@@ -100,6 +100,63 @@ async fn running_schedule_outlasts_a_lost_quorum_and_a_deleted_service() {
     site.kube.delete("cronjobs", "nightly");
     site.settle().await;
     assert_eq!(site.running(), (true, true));
+}
+
+#[tokio::test]
+async fn foreign_service_suspends_a_running_schedule_and_holds_a_backup() {
+    let site = Site::new(json!({})).await;
+    site.kube.create("services", json!({"metadata": {"name": "demo"}}));
+    let spec = json!({"clusterRef": {"name": "demo"}, "target": {"s3": {"bucket": "b"}}});
+    site.kube.create(BACKUPS, json!({"metadata": {"name": "single"}, "spec": spec}));
+    site.settle().await;
+    assert_eq!((site.running(), site.ready()), ((false, false), json!(["False", "NameTaken"])));
+    assert_says(&site.message(), "suspended: the Service demo belongs to something else");
+    assert!(site.job_pod("single").is_null());
+
+    let uid = &site.kube.get(CLUSTERS, "demo")["metadata"]["uid"];
+    let owner = json!({"apiVersion": "", "kind": "", "name": "demo", "uid": uid});
+    site.kube.patch("services", "demo", json!({"metadata": {"ownerReferences": [owner]}}));
+    site.settle().await;
+    assert!(site.running() == (true, true) && site.job_pod("single").is_object());
+}
+
+#[tokio::test]
+async fn backup_fails_only_with_an_id_outside_the_lineage() {
+    let site = Site::new(json!({})).await;
+    let set_id = async |id: &str| {
+        site.kube.patch(CLUSTERS, "demo", json!({"status": {"clusterID": id}}));
+        site.settle().await;
+    };
+    let end = async |name: &str, id: Option<&str>| {
+        site.end(name, 0, &json!({"report": 1, "revision": 7, "cluster": id}).to_string()).await;
+        site.kube.get(BACKUPS, name)["status"]["phase"].clone()
+    };
+    let spec = json!({"clusterRef": {"name": "demo"}, "target": {"s3": {"bucket": "b"}}});
+    for name in ["single", "single-foreign"] {
+        site.kube.create(BACKUPS, json!({"metadata": {"name": name}, "spec": spec}));
+    }
+    for name in ["foreign", "unnamed", "replaced", "early", "of-predecessor"] {
+        site.start("nightly", name);
+    }
+    site.settle().await;
+    set_id("2").await;
+    assert_eq!(end("foreign", Some("f")).await, "Failed");
+    assert_says(&site.kube.get(BACKUPS, "foreign")["status"]["message"], "another cluster");
+    assert_eq!(end("single-foreign", Some("f")).await, "Failed");
+    assert_eq!(end("unnamed", None).await, "Complete");
+    assert_eq!(end("replaced", Some("1")).await, "Complete");
+
+    // A recovered member may serve before the status has its new ID.
+    site.set_conditions(available("False"));
+    assert_eq!(end("early", Some("3")).await, "Running");
+    site.set_conditions(available("True"));
+    set_id("3").await;
+    assert_eq!(site.kube.get(BACKUPS, "early")["status"]["phase"], "Complete");
+
+    site.kube.patch(SCHEDULES, "nightly", json!({"status": {"cluster": {"replaced": null}}}));
+    assert_eq!(end("single", Some("1")).await, "Complete");
+    site.replace_cluster("4").await;
+    assert_eq!(end("of-predecessor", Some("3")).await, "Complete");
 }
 
 #[tokio::test]

@@ -21,7 +21,7 @@ use crate::backup::observed::{
 };
 use crate::backup::plan::{Action, Answer, Answers, Decision, Kind};
 use crate::backup::rules::{self, single};
-use crate::backup::state::{has_ended, location};
+use crate::backup::state::{ClientService, has_ended, location};
 use crate::backup::tests::kubernetes::merge;
 
 /// A known mistake of the operator. A check that never fails proves nothing.
@@ -117,6 +117,10 @@ impl Objects {
         Some(ObservedCronJob { object, warning: None, gap_s: Some(60) })
     }
 
+    fn service(&self) -> ClientService {
+        if self.cluster.is_some() { ClientService::Own } else { ClientService::Missing }
+    }
+
     fn observe(&self, now: Timestamp) -> Observed {
         let Objects { schedule, cluster, backups, runs, archiver, .. } = self;
         let mut jobs = Jobs::default();
@@ -146,7 +150,7 @@ impl Objects {
             Surroundings { key_version: Some("1".to_owned()), pod, ..Default::default() };
         let version = |name: &str| (name.to_owned(), Some(self.secret_version.to_string()));
         Observed {
-            has_service: cluster.is_some(),
+            service: self.service(),
             schedule: schedule.clone(),
             backups: backups.clone(),
             cluster: cluster.clone(),
@@ -168,10 +172,10 @@ impl Objects {
     fn observe_backup(&self, backup: &QuorateBackup) -> ObservedBackup {
         let run = self.runs.iter().find(|run| run.job.name_any() == backup.name_any());
         ObservedBackup {
-            has_service: self.cluster.is_some(),
+            service: self.service(),
             backup: backup.clone(),
             run: run.cloned(),
-            schedules: Vec::new(),
+            schedules: vec![self.schedule.clone()],
             cluster: self.cluster.clone(),
             held_volumes: HeldVolumes::default(),
         }
