@@ -13,8 +13,8 @@ Use a disposable Kubernetes cluster. The suite changes more than its namespace q
 - It creates a ClusterIssuer, and deletes it afterwards. If the cluster lacks cert-manager, the same goes for its CRDs.
   Then `cert-manager` of `tests/lab/install` must be on the PATH.
 - It creates StorageClasses, FlowSchemas, an admission policy and a second namespace, and deletes them afterwards.
-- It cordons nodes, and uncordons them afterwards.
-- With --lab it also stops nodes and the API server, deletes a Node, changes firewall rules of a node, and creates
+- It cordons and labels nodes, and undoes that afterwards.
+- With --lab it also stops nodes and the API server, adds and deletes Nodes, changes firewall rules of a node, and creates
   PersistentVolumes and the namespaces quorate-tests-copy, quorate-tests-lost and quorate-tests-rewind.
 
 An observer fails each scenario in which a good status stays false, or a warning appears that observer/expected.py lacks.
@@ -78,6 +78,7 @@ from kube import (  # noqa: E402
 from labels import LabelScenarios  # noqa: E402
 from laptop import LaptopScenarios  # noqa: E402
 from logins import LoginScenarios  # noqa: E402
+from lost_jobs import LostJobScenarios  # noqa: E402
 from manual import ManualScenarios  # noqa: E402
 from mistakes import MistakeScenarios  # noqa: E402
 from observer import Observer  # noqa: E402
@@ -104,6 +105,7 @@ class Suite(
     EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
     ManualScenarios, RollbackScenarios, TakeoverScenarios, AccidentScenarios, AlertScenarios, HistoryScenarios,
+    LostJobScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -767,6 +769,8 @@ GROUPS = [
     ["copy"],
     ["rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes"],
     ["unmountable", "unmountable_majority", "unrecoverable", "service_settings"],
+    # The first four add a node each. Kubernetes slows its evictions down once most nodes are unreachable.
+    ["stranded_backup", "stranded_restore", "restore_without_node", "evicted_jobs", "foreign_service", "awaited_node"],
     ["lose_everything"],
     ["manual"],
     # These end the operator or nodes, so nothing else runs meanwhile.
@@ -785,6 +789,7 @@ NEED_LAB = [
     "corrupt_store", "cut_off", "fleet", "small_volume", "fresh_forecast", "manual", "alerts",
     "rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes",
     "unmountable", "unmountable_majority", "lose_zone", "colocated", "rewritten_config_map",
+    "stranded_backup", "stranded_restore", "restore_without_node", "evicted_jobs",
 ]
 # These start dozens of clusters, so they need optimized members, and run only if the command line names them.
 LARGE = ["idle", "fleet"]

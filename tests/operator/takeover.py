@@ -14,13 +14,17 @@ NAME = "inherited"
 
 
 def work():
-    """Returns the identities of all Jobs and archivers, and the generations of the objects that create pods."""
+    """Returns the identities of all Jobs and archivers, and the versions of the objects that create pods."""
     found = {f"job/{job['metadata']['name']}": job["metadata"]["uid"] for job in get("jobs")["items"]}
     for pod in archivers(NAME):
         found[f"pod/{pod['metadata']['name']}"] = pod["status"]["containerStatuses"][0]["restartCount"]
-    for owner in get("statefulsets,deployments,cronjobs")["items"]:
+    for owner in get("statefulsets,deployments")["items"]:
         if owner["metadata"]["name"].startswith(NAME):
             found[f"{owner['kind']}/{owner['metadata']['name']}"] = owner["metadata"]["uid"], owner["metadata"]["generation"]
+    for cron_job in get("cronjobs")["items"]:
+        # Release 0.7 allows fewer retries. Kubernetes starts no Job for a change of this field.
+        del cron_job["spec"]["jobTemplate"]["spec"]["backoffLimit"]
+        found[f"CronJob/{cron_job['metadata']['name']}"] = cron_job["metadata"]["uid"], cron_job["spec"]
     found["forecast"] = get("qc", NAME)["status"]["forecast"]["checked"]
     found["target check"] = get("qbs", NAME)["status"]["targetCheck"]
     return found

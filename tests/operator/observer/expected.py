@@ -27,6 +27,7 @@ NO_CERTIFICATE = {"ApplyFailed", "CertificateProblem"}
 EXPECTED: dict[str, Expected] = {
     # Routine work
     **{name: {"demo": NONE} for name in ("create", "quota", "scrape", "templated", "upgrade_operator", "uninstall")},
+    "awaited_node": {"patient": NONE},
     "away": {"away": NONE},
     "backup": {"saved": NONE, "restored": NAME_REUSED},
     "common_metadata": {"labelled": NONE},
@@ -118,7 +119,9 @@ EXPECTED: dict[str, Expected] = {
     # Failing backups and restores
     "corrupt_chunk": {"flawed": SCHEDULE | {"RetentionWarns"}, "mended": NONE},
     "empty_successor": {"heir": SCHEDULE, "heir-proof": NONE},
+    "evicted_jobs": {"chased": {"BackupFailed"}, "chased-restored": NONE},
     "evicted_restore": {"evicted": NAME_REUSED},
+    "foreign_service": {"mistook": SCHEDULE | {"ApplyFailed", "BackupFailed"}, "mistook-other": NONE},
     "last_operator": {"inherited": NONE, "inherited-drill": {"RestoreFailed"}},
     "lose_everything": {"shop": NONE},
     # A corrected setting replaces the Job that was held up.
@@ -131,9 +134,12 @@ EXPECTED: dict[str, Expected] = {
     "plugin_restore": {"undo": QUORUM_LOST | SCHEDULE | {"RestoreFailed"}},
     "restore_in_place": {"again": {"RestoreFailed"}, "again-beside": OUTAGE | {"AccessDenied"}},
     "restore_unplaced": {"unplaced": MEMBER_DOWN | {"WaitingForPod"}},
+    "restore_without_node": {"uprooted": {"BootstrapFailed"}},
     # The archive holds the mistake, which is newer than the restored second.
     "rewind": {"shop": {"NewerBackup"}, "drill": {"RestoreFailed"}},
     "standby": {"original": NONE, "standby": {"BootstrapInDoubt"}},
+    "stranded_backup": {"stranded": NONE},
+    "stranded_restore": {"marooned": {"BootstrapFailed"}, "marooned-retried": NONE},
     "unrecoverable": {"doomed": SCHEDULE},
     "wrong_target": {"astray": SCHEDULE},
 }
