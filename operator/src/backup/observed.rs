@@ -6,12 +6,16 @@ use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::PodSpec;
 use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt as _;
 use quorate_proto::jobs::{ArchiverStatus, Fault};
 
 use super::backoff::SecretVersions;
 use super::job;
 use super::outcome::Outcome;
+use super::plan::{Action, Kind};
+use super::state::ClientService;
 use crate::api::v1alpha1::{QuorateBackup, QuorateBackupSchedule, QuorateCluster, Target};
+use crate::job_state::{self, End};
 
 /// A schedule with its objects.
 pub(super) struct Observed {
@@ -20,8 +24,7 @@ pub(super) struct Observed {
     pub(super) backups: Vec<QuorateBackup>,
     /// Read after `backups`. So the cluster existed after the end of each backup that is finished there.
     pub(super) cluster: Option<QuorateCluster>,
-    /// Whether the cluster has its client Service, which a new cluster gets only once auth is on.
-    pub(super) has_service: bool,
+    pub(super) service: ClientService,
     pub(super) jobs: Jobs,
     pub(super) cron_jobs: CronJobs,
     pub(super) archiver: ObservedArchiver,
@@ -33,11 +36,12 @@ pub(super) struct Observed {
 /// A single backup, or one record of a schedule.
 pub(super) struct ObservedBackup {
     pub(super) backup: QuorateBackup,
-    /// Whether the cluster has its client Service. Once the backup has a Job or has ended, this is not read, and false.
-    pub(super) has_service: bool,
+    /// Once the backup has a Job or has ended, the Service is not read, and counts as missing.
+    pub(super) service: ClientService,
     /// The Job with the name of the backup.
     pub(super) run: Option<Run>,
-    /// The schedules that may name the cluster. Only read for an unfinished single backup without a key.
+    /// The schedules that may name the cluster. Only read for an unfinished backup that is single and has no key, or whose
+    /// Job has reported another cluster ID than the present one.
     pub(super) schedules: Vec<QuorateBackupSchedule>,
     /// Only read while the backup is unfinished.
     pub(super) cluster: Option<QuorateCluster>,
@@ -52,8 +56,14 @@ pub(super) struct Run {
 }
 
 impl Run {
+    /// Returns the action that ends the retries of a Job whose command has failed too often.
+    pub(super) fn giving_up(&self) -> Option<Action> {
+        let (name, patch) = (self.job.name_any(), job_state::giving_up(&self.job));
+        self.outcome.state.is_exhausted.then_some(Action::Patch { kind: Kind::Job, name, patch })
+    }
+
     pub(super) fn has_failed(&self) -> bool {
-        self.outcome.end == Some("Failed")
+        self.outcome.end == Some(End::Failed)
     }
 }
 
@@ -123,6 +133,8 @@ pub(super) struct ArchiverPod {
     pub(super) status: Option<ArchiverStatus>,
     /// The reason why there is no response.
     pub(super) cause: Option<String>,
+    /// Whether the pod has no node yet, and an autoscaler may still add one.
+    pub(super) awaits_new_node: bool,
     /// The fault in the response, or that of the last exit.
     pub(super) fault: Option<Fault>,
 }

@@ -4,21 +4,23 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
-use quorate_proto::jobs::{Fault, WarningKind};
+use quorate_proto::jobs::{Fault, Report, WarningKind};
 use serde_json::json;
 
+use super::provenance::{self, Provenance};
 use crate::api::keys::{ORIGIN, RESULT, SCHEDULE_LABEL};
 use crate::api::times::AnyTime;
 use crate::api::v1alpha1::{BackupStatus, LastBackup, QuorateBackup, QuorateCluster};
 use crate::backup::forecast::address;
 use crate::backup::observed::{ObservedBackup, Run};
-use crate::backup::outcome::{Outcome, end_of, one_line};
+use crate::backup::outcome::{Outcome, one_line};
 use crate::backup::plan::{Action, Answers, Decision, Kind, Plan};
 use crate::backup::state::{
     is_complete, is_finished, is_inherited, key_obstacle, lack_of_quorum, lack_of_service,
     obstacle, settings_error,
 };
 use crate::backup::{job, readiness};
+use crate::job_state::End;
 use crate::owners::{belongs_to, owned_by};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,15 +66,16 @@ pub(in crate::backup) fn decide(
     }
 
     // Finish.
+    let own = observed.run.as_ref().filter(|run| is_job_of(&run.job, backup));
     if is_finished(&new) {
         annotate(&mut plan, backup, RESULT, json!(new).to_string());
-        // A sidecar keeps this Job running, and a CronJob would start no other.
-        if let Some(Run { job, outcome }) =
-            observed.run.as_ref().filter(|it| is_job_of(&it.job, backup))
-            && outcome.end != end_of(job)
-        {
+        // A sidecar or a lost pod keeps this Job from ending, and a CronJob would start no other. The deletion loses no
+        // result, because the plan drops it unless the status was written. A finished backup never gets another Job.
+        if let Some(Run { job, .. }) = own.filter(|run| run.outcome.state.never_ends()) {
             plan.require(Action::delete(job));
         }
+    } else if let Some(action) = own.and_then(Run::giving_up) {
+        plan.tolerate(action);
     }
     let stage = match plan.failure() {
         Some(_) => Stage::Interrupted,
@@ -105,7 +108,7 @@ fn inherited_status(backup: &QuorateBackup, now: Timestamp) -> BackupStatus {
         let message = "this record was restored without its result, and does not run again; restore its file by \
                        bootstrap.fromBackup.snapshot";
         let status = BackupStatus { message: Some(message.to_owned()), ..without_result(backup) };
-        finished(status, "Failed", now)
+        finished(status, End::Failed, now)
     });
     status.inherited = Some(true);
     // This field promises another attempt.
@@ -157,26 +160,24 @@ fn advance(observed: &ObservedBackup, plan: &mut Plan, now: Timestamp) -> Backup
                 Some(cause) => format!("the Job was deleted while it was held up: {cause}"),
                 None => "the Job was deleted before its result was recorded".to_owned(),
             };
-            (Some("Failed"), Some(text))
+            (Some(End::Failed), Some(text))
         }
         None => (None, start(observed, &location, plan)),
         Some(run) if !is_job_of(&run.job, backup) => {
             let text =
                 format!("the Job {name} belongs to something else; give the backup another name");
-            (Some("Failed"), Some(text))
+            (Some(End::Failed), Some(text))
         }
-        Some(Run { outcome: Outcome { end: end @ Some("Complete"), success, .. }, .. }) => {
-            let report = success.clone().unwrap_or_default();
-            // Without its report, a backup is not known to be current.
-            let is_stale = report.warns_of(WarningKind::PossiblyStale) || report.revision.is_none();
-            status.possibly_stale = is_stale.then_some(true);
-            let of_job = report.warning_text().as_deref().map(one_line);
-            let warnings = of_job.into_iter().chain(plaintext_warning(observed));
-            status.warning = warnings.reduce(|first, second| format!("{first}; {second}"));
-            status.cluster_id = report.cluster;
-            status.revision = report.revision;
-            status.size = report.size;
-            (*end, None)
+        Some(Run { job, outcome }) if outcome.end == Some(End::Complete) => {
+            let report = outcome.success.clone().unwrap_or_default();
+            match Provenance::of(report.cluster.as_ref(), job, observed) {
+                Provenance::Accepted => {
+                    describe_snapshot(&mut status, report, observed);
+                    (outcome.end, None)
+                }
+                Provenance::Undecided(text) => (None, Some(text)),
+                Provenance::Foreign(text) => (Some(End::Failed), Some(text)),
+            }
         }
         Some(Run { outcome, .. }) => {
             let unknown = outcome.end.map(|_| "the Job failed; see its Events".to_owned());
@@ -190,9 +191,25 @@ fn advance(observed: &ObservedBackup, plan: &mut Plan, now: Timestamp) -> Backup
     }
 }
 
+/// Copies the report of a successful Job into the status.
+fn describe_snapshot(status: &mut BackupStatus, report: Report, observed: &ObservedBackup) {
+    // Without its report, a backup is not known to be current.
+    let is_stale = report.warns_of(WarningKind::PossiblyStale) || report.revision.is_none();
+    status.possibly_stale = is_stale.then_some(true);
+    let of_job = report.warning_text().as_deref().map(one_line);
+    let warnings = of_job.into_iter().chain(plaintext_warning(observed));
+    status.warning = warnings.reduce(|first, second| format!("{first}; {second}"));
+    status.cluster_id = report.cluster;
+    status.revision = report.revision;
+    status.size = report.size;
+}
+
 /// A backup never takes the key of a schedule, because its manifest has always meant plaintext.
 fn plaintext_warning(observed: &ObservedBackup) -> Option<String> {
-    let spec = &observed.backup.spec;
+    let (backup, spec) = (&observed.backup, &observed.backup.spec);
+    if backup.labels().contains_key(SCHEDULE_LABEL) || backup.store().encryption.is_some() {
+        return None;
+    }
     observed.schedules.iter().find_map(|schedule| {
         let secret = &schedule.store().encryption?.secret_ref.name;
         let is_beside = schedule.spec.cluster_ref == spec.cluster_ref
@@ -220,9 +237,7 @@ fn start(observed: &ObservedBackup, location: &str, plan: &mut Plan) -> Option<S
         .or_else(|| match member {
             // The Job connects to a named member directly, without the client Service.
             Some(member) => unknown(member, cluster),
-            None => {
-                lack_of_quorum(cluster).or_else(|| lack_of_service(cluster, observed.has_service))
-            }
+            None => lack_of_quorum(cluster).or_else(|| lack_of_service(cluster, observed.service)),
         });
     if obstacle.is_some() {
         return obstacle;
@@ -231,9 +246,9 @@ fn start(observed: &ObservedBackup, location: &str, plan: &mut Plan) -> Option<S
     if observed.held_volumes.has(store.target) {
         job::share_volume(&mut spec, store.target);
     }
-    let job =
-        Job { metadata: owned_by(backup, &backup.name_any()), spec: Some(spec), status: None };
-    plan.attempt(Action::create(&job))
+    let mut metadata = owned_by(backup, &backup.name_any());
+    metadata.annotations = Some(provenance::annotations(cluster));
+    plan.attempt(Action::create(&Job { metadata, spec: Some(spec), status: None }))
 }
 
 /// Returns an error if a cluster has no member of this name.
@@ -259,11 +274,15 @@ fn problem(outcome: &Outcome, observed: &ObservedBackup) -> Option<String> {
     })
 }
 
-fn finished(status: BackupStatus, end: &str, now: Timestamp) -> BackupStatus {
+fn finished(status: BackupStatus, end: End, now: Timestamp) -> BackupStatus {
+    let (end, reason) = match end {
+        End::Complete => ("Complete", "Saved"),
+        End::Failed => ("Failed", "NotSaved"),
+    };
     let condition = Condition {
         type_: end.to_owned(),
         status: "True".to_owned(),
-        reason: if end == "Complete" { "Saved" } else { "NotSaved" }.to_owned(),
+        reason: reason.to_owned(),
         message: status.message.clone().unwrap_or_default(),
         last_transition_time: Time(now),
         observed_generation: None,
