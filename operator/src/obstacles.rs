@@ -9,44 +9,45 @@ use kube::api::ListParams;
 use kube::{Api, Client, Resource, ResourceExt as _};
 
 use crate::objects::Find as _;
+use crate::pods::Occurrence;
 use crate::values::is_object_name;
 
-/// An Event that may have been repeated.
-pub(crate) struct Warning {
-    pub(crate) reason: String,
-    pub(crate) note: String,
-    pub(crate) first: Timestamp,
-    pub(crate) last: Timestamp,
-}
-
-/// Returns the warnings about failures of an object. Only Events report refusals by quotas and policies, and failed mounts.
-pub(crate) async fn warnings(client: &Client, object: &impl Resource) -> Option<Vec<Warning>> {
-    let events: Api<Event> = Api::namespaced(client.clone(), &object.namespace()?);
-    let about =
-        ListParams::default().fields(&format!("regarding.uid={},type=Warning", object.uid()?));
+async fn events(client: &Client, namespace: &str, selector: &str) -> Option<Vec<Occurrence>> {
+    let events: Api<Event> = Api::namespaced(client.clone(), namespace);
     let read = |event: Event| {
         let repeated = event.series.map(|series| series.last_observed_time.0);
         let created = event.metadata.creation_timestamp;
         let time = event.deprecated_last_timestamp.or(created.clone())?.0;
-        let first = created.map_or(time, |created| created.0);
-        Some(Warning {
+        let last = repeated.unwrap_or(time);
+        Some(Occurrence {
+            uid: event.regarding.and_then(|object| object.uid).unwrap_or_default(),
             reason: event.reason?,
             note: event.note?,
-            first,
-            last: repeated.unwrap_or(time),
+            first: created.map_or(time, |created| created.0),
+            last,
         })
     };
-    let found = events.find_all(&about).await.ok()?.into_iter().filter_map(read);
-    // A CronJob also warns about harmless things, such as a Job that a user created from it.
-    Some(found.filter(|warning| warning.reason.contains("Failed")).collect())
+    let found = events.find_all(&ListParams::default().fields(selector)).await.ok()?;
+    Some(found.into_iter().filter_map(read).collect())
 }
 
-/// Returns the latest of the [`warnings`], with its time.
+/// Returns all Events of a pod, and of the earlier pods with its name.
+pub(crate) async fn history(client: &Client, pod: &Pod) -> Option<Vec<Occurrence>> {
+    let selector = format!("regarding.kind=Pod,regarding.name={}", pod.name_any());
+    events(client, &pod.namespace()?, &selector).await
+}
+
+/// Returns the latest warning about a failure of an object, with its time. Only Events report refusals by quotas and
+/// policies, and failed mounts.
 pub(crate) async fn warning(
     client: &Client,
     object: &impl Resource,
 ) -> Option<(Timestamp, String)> {
-    warnings(client, object).await?.into_iter().map(|warning| (warning.last, warning.note)).max()
+    let selector = format!("regarding.uid={},type=Warning", object.uid()?);
+    let warnings = events(client, &object.namespace()?, &selector).await?.into_iter();
+    // A CronJob also warns about harmless things, such as a Job that a user created from it.
+    let failures = warnings.filter(|warning| warning.reason.contains("Failed"));
+    failures.map(|warning| (warning.last, warning.note)).max()
 }
 
 /// Returns why a pod is pending.

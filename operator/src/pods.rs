@@ -203,3 +203,13 @@ pub(crate) fn memory_limit<'a>(pod: &'a Pod, container: &str) -> Option<&'a str>
     let container = pod.spec.as_ref()?.containers.iter().find(|it| it.name == container)?;
     Some(&container.resources.as_ref()?.limits.as_ref()?.get("memory")?.0)
 }
+
+/// An Event that may have been repeated.
+pub(crate) struct Occurrence {
+    /// The UID of the object that the Event is about.
+    pub(crate) uid: String,
+    pub(crate) reason: String,
+    pub(crate) note: String,
+    pub(crate) first: Timestamp,
+    pub(crate) last: Timestamp,
+}

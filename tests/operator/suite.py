@@ -62,6 +62,7 @@ sys.dont_write_bytecode = True
 import pki  # noqa: E402
 import volumes  # noqa: E402
 from accidents import AccidentScenarios  # noqa: E402
+from advice import AdviceScenarios  # noqa: E402
 from alerts import AlertScenarios  # noqa: E402
 from backups import BackupScenarios, complete, scheduled, shows, start  # noqa: E402
 from cert_manager import CertManagerScenarios  # noqa: E402
@@ -104,6 +105,7 @@ class Suite(
     EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
     ManualScenarios, RollbackScenarios, TakeoverScenarios, AccidentScenarios, AlertScenarios, HistoryScenarios,
+    AdviceScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -767,6 +769,7 @@ GROUPS = [
     ["copy"],
     ["rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes"],
     ["unmountable", "unmountable_majority", "unrecoverable", "service_settings"],
+    ["passing_mount_failure", "recurring_mount_failure", "multi_attach"],
     ["lose_everything"],
     ["manual"],
     # These end the operator or nodes, so nothing else runs meanwhile.
@@ -784,7 +787,7 @@ NEED_LAB = [
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
     "corrupt_store", "cut_off", "fleet", "small_volume", "fresh_forecast", "manual", "alerts",
     "rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes",
-    "unmountable", "unmountable_majority", "lose_zone", "colocated", "rewritten_config_map",
+    "unmountable", "unmountable_majority", "lose_zone", "colocated", "rewritten_config_map", "recurring_mount_failure",
 ]
 # These start dozens of clusters, so they need optimized members, and run only if the command line names them.
 LARGE = ["idle", "fleet"]

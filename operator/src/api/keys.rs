@@ -117,6 +117,8 @@ pub const TAG_ANNOTATION: &str = "quorate.io/image-tag";
 pub(crate) const SWITCHES_ANNOTATION: &str = "quorate.io/config-switches";
 /// On a PVC: the lost node that its pod needs, and the time of the loss.
 pub const LOST_NODE_ANNOTATION: &str = "quorate.io/lost-node";
+/// On a PVC: the first failure to attach or mount its volume since the last mount, as JSON.
+pub(crate) const VOLUME_FAILURE: &str = "quorate.io/volume-failure";
 /// `suspect` if the member has served from an old copy of this volume, and `own-writes` if it has accepted writes there.
 pub(crate) const ROLLED_BACK_ANNOTATION: &str = "quorate.io/rolled-back";
 /// On a PVC: the namespace in which its member last answered.

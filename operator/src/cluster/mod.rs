@@ -36,6 +36,7 @@ pub(crate) mod secure;
 mod state;
 pub mod status;
 mod topology;
+mod volume_failure;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -16,6 +16,7 @@ use super::inventory::Replacement;
 use super::observed::{Observed, Ordinal};
 use super::replies::Replies;
 use super::topology::Nodes;
+use super::volume_failure::VolumeFailure;
 use crate::api::v1alpha1::{QuorateCluster, RestoreRequest, Snapshot};
 
 /// The cluster that a reconcile works on. This is the result of `prepare`.
@@ -30,7 +31,7 @@ pub(crate) struct Subject {
 /// The results of `observe`, in the order in which they are read. A field has its default until then.
 #[derive(Default)]
 pub(crate) struct Observation {
-    pub(crate) overdue: BTreeMap<Ordinal, Overdue>,
+    pub(crate) outages: Outages,
     /// The nodes of the Kubernetes cluster, if a recent list of them exists.
     pub(crate) nodes: Option<Arc<Nodes>>,
     pub(crate) observed: Observed,
@@ -51,13 +52,21 @@ pub(crate) struct Observation {
     pub(crate) restore_source: Option<(RestoreRequest, Box<Snapshot>)>,
 }
 
+/// The facts about the pods that do not serve.
+#[derive(Default)]
+pub(crate) struct Outages {
+    pub(crate) overdue: BTreeMap<Ordinal, Overdue>,
+    /// The records that the PVCs get, also for failures that have only just begun.
+    pub(crate) volume_failures: BTreeMap<Ordinal, VolumeFailure>,
+}
+
 /// A pod that has not been ready for longer than `repair.after`. Its member may still respond, as it does without a quorum.
 #[derive(Clone, Debug)]
 pub(crate) struct Overdue {
     pub(crate) since: Timestamp,
     /// The reason why the server does not run, mostly in the words of Kubernetes.
     pub(crate) obstacle: Option<String>,
-    /// Whether Kubernetes has found no node for the pod, or could not mount its volume, for longer than `repair.after`.
+    /// Whether Kubernetes has found no node for the pod, or could not mount its data volume, for longer than `repair.after`.
     pub(crate) is_blocked: bool,
 }
 

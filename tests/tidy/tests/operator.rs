@@ -60,6 +60,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/status",
         "cluster/status/",
         "cluster/topology",
+        "cluster/volume_failure",
     ],
     &["backup/backoff", "backup/forecast"],
     // The restore Job is an object of the cluster.

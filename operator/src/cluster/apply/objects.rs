@@ -16,7 +16,7 @@ use super::slow_disks::SlowDisks;
 use crate::api::keys::{
     ADOPTED_FROM, CLUSTER_UID_LABEL, FORMER_CLUSTER, LEFT_SERVICE_ANNOTATION, LOST_NODE_ANNOTATION,
     MEMBER_ANNOTATION, NAMESPACE_ANNOTATION, REPLACE_MEMBER, ROLLED_BACK_ANNOTATION, SERVING_LABEL,
-    SWITCHES_ANNOTATION, TAG_ANNOTATION,
+    SWITCHES_ANNOTATION, TAG_ANNOTATION, VOLUME_FAILURE,
 };
 use crate::api::v1alpha1::{ConfigSwitches, OnDelete, TlsMode};
 use crate::cluster::children::{Children, LostNode, ordinal_of, requested_bytes};
@@ -26,6 +26,7 @@ use crate::cluster::manifests::{narrowed_client_service, services_and_budget};
 use crate::cluster::observed::Ordinal;
 use crate::cluster::prepare::adopt::may_own;
 use crate::cluster::state::Observation;
+use crate::cluster::volume_failure::VolumeFailure;
 use crate::context::MANAGER;
 use crate::objects::{Find as _, belongs_to, delete_params, reason, to_apply};
 use crate::owners::is_left_by;
@@ -256,6 +257,7 @@ fn annotations(
     let mut annotations = vec![
         (LOST_NODE_ANNOTATION, lost.map(LostNode::annotation)),
         (ROLLED_BACK_ANNOTATION, mark),
+        (VOLUME_FAILURE, seen.outages.volume_failures.get(&ordinal).map(VolumeFailure::annotation)),
     ];
     // Only a response from the member proves that its data is on this PVC, and that this image can read the data.
     if let Some(report) = observed.member(ordinal).and_then(|member| observed.report(member)) {

@@ -59,6 +59,7 @@ impl Circumstances {
             must_roll_first: must_roll_first(subject),
             own_writes: seen.rolled_back.keys().copied().collect(),
             blocked: seen
+                .outages
                 .overdue
                 .iter()
                 .filter(|(_, pod)| pod.is_blocked)

@@ -109,7 +109,7 @@ async fn find_obstacle(client: &Client, children: &Children) -> Option<String> {
 pub(crate) async fn members(pass: &Pass, subject: &Subject, clients: &Members) -> Observation {
     // Steps rely on the responses of the members, so the other reads come first.
     let mut seen = Observation {
-        overdue: overdue::find(&pass.context.client, subject, Timestamp::now()).await,
+        outages: overdue::find(&pass.context.client, subject, Timestamp::now()).await,
         nodes: topology::nodes(pass.server(), &subject.children).await,
         observed: subject.children.observed(&subject.cluster.uid),
         ..Observation::default()

@@ -1,43 +1,73 @@
 //! Finds the pods that have been down for longer than `repair.after`, and the reason why each does not run.
 
-use std::collections::BTreeMap;
-
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::{Client, ResourceExt as _};
 
-use crate::cluster::children::{last_exit, ordinal_of, pod_condition, server_exit, server_status};
-use crate::cluster::observed::Ordinal;
-use crate::cluster::state::{Overdue, Subject};
+use crate::cluster::children::{is_ready, last_exit, ordinal_of, pod_condition, server_status};
+use crate::cluster::state::{Outages, Overdue, Subject};
+use crate::cluster::volume_failure::{History, START_TIME_MAX, VolumeFailure};
 use crate::obstacles;
 
-/// A healthy pod may need this long to get its node and its volume, however short `repair.after` is.
-const DOWN_TIME_MIN: SignedDuration = SignedDuration::from_secs(30);
-/// The reasons of the Events for a volume that a pod cannot get.
-const VOLUME_FAILURES: [&str; 2] = ["FailedMount", "FailedAttachVolume"];
+/// A cluster whose servers all run needs no request to Kubernetes.
+pub(super) async fn find(client: &Client, subject: &Subject, now: Timestamp) -> Outages {
+    let Subject { cluster, children, .. } = subject;
+    let after = SignedDuration::try_from(cluster.desired.repair_after);
+    let patience = after.unwrap_or(SignedDuration::MAX).max(START_TIME_MAX);
+    let has_lasted = |since: &Timestamp| now.duration_since(*since) > patience;
+    let mut outages = Outages::default();
+    for pod in &children.pods {
+        let Some(ordinal) = ordinal_of(&pod.name_any()) else { continue };
+        let volume = volume_state(client, pod, children.claim_of(pod), now).await;
+        outages.volume_failures.extend(volume.record.map(|record| (ordinal, record)));
 
-/// A cluster without such a pod needs no request to Kubernetes.
-pub(super) async fn find(
-    client: &Client,
-    subject: &Subject,
-    now: Timestamp,
-) -> BTreeMap<Ordinal, Overdue> {
-    let after = SignedDuration::try_from(subject.cluster.desired.repair_after);
-    let patience = after.unwrap_or(SignedDuration::MAX).max(DOWN_TIME_MIN);
-    let mut found = BTreeMap::new();
-    for pod in &subject.children.pods {
-        let since = unready_since(pod).filter(|since| now.duration_since(*since) > patience);
-        let Some((ordinal, since)) = ordinal_of(&pod.name_any()).zip(since) else { continue };
-        let of_container = container_obstacle(pod);
-        let blockage = if of_container.is_none() { blockage(client, pod).await } else { None };
+        // A pod that is deleted again and again is always young, but the failure of its volume is not.
+        let blockage = unscheduled(pod).or(volume.obstacle);
+        let began = blockage.as_ref().map(|(began, _)| *began);
+        let Some(unready) = unready_since(pod) else { continue };
+        let since = began.map_or(unready, |began| began.min(unready));
+        if !has_lasted(&since) {
+            continue;
+        }
+
         // Without a quorum, every pod has been unready for long. A survivor with the newest log must not count as lost
         // because one mount fails after a reboot, so the blockage itself must have lasted.
-        let is_blocked =
-            blockage.as_ref().is_some_and(|(began, _)| now.duration_since(*began) > patience);
-        let obstacle = of_container.or(blockage.map(|(_, words)| words));
-        found.insert(ordinal, Overdue { since, obstacle, is_blocked });
+        let of_container = container_obstacle(pod);
+        let is_blocked = of_container.is_none() && began.as_ref().is_some_and(has_lasted);
+        let obstacle = match of_container.or(blockage.map(|(_, words)| words)) {
+            None => obstacles::of_pod(client, pod).await,
+            known => known,
+        };
+        outages.overdue.insert(ordinal, Overdue { since, obstacle, is_blocked });
     }
-    found
+    outages
+}
+
+#[derive(Default)]
+struct VolumeState {
+    /// The next record of the PVC.
+    record: Option<VolumeFailure>,
+    /// The time since which the volume keeps the pod from running, and the words of Kubernetes.
+    obstacle: Option<(Timestamp, String)>,
+}
+
+async fn volume_state(
+    client: &Client,
+    pod: &Pod,
+    claim: Option<&PersistentVolumeClaim>,
+    now: Timestamp,
+) -> VolumeState {
+    let state = server_status(pod).and_then(|status| status.state.as_ref());
+    let is_running = is_ready(pod) || state.is_some_and(|state| state.running.is_some());
+    let Some(claim) = claim.filter(|_| !is_running) else { return VolumeState::default() };
+    let Some(events) = obstacles::history(client, pod).await else {
+        // The unread Events may prove a mount, so the record stays but justifies nothing.
+        return VolumeState { record: VolumeFailure::noted_on(claim), obstacle: None };
+    };
+    let history = History { pod, claim, events: &events, now };
+    let record = history.failure();
+    let obstacle = record.clone().filter(|failure| history.is_obstacle(failure));
+    VolumeState { record, obstacle: obstacle.map(|failure| (failure.since, failure.note)) }
 }
 
 fn unready_since(pod: &Pod) -> Option<Timestamp> {
@@ -58,23 +88,8 @@ fn container_obstacle(pod: &Pod) -> Option<String> {
     last_exit(pod).or(Some(message))
 }
 
-/// Returns since when the scheduler finds no node or the kubelet cannot mount a volume, with the words of Kubernetes.
-async fn blockage(client: &Client, pod: &Pod) -> Option<(Timestamp, String)> {
-    let scheduling = pod_condition(pod, "PodScheduled")?;
-    if scheduling.status == "False" {
-        return Some((scheduling.last_transition_time.as_ref()?.0, scheduling.message.clone()?));
-    }
-    let state = server_status(pod).and_then(|status| status.state.as_ref());
-    if state.is_some_and(|state| state.running.is_some()) {
-        return None;
-    }
-    // A warning from before the server's last exit is outdated, because the server has run since. After a reboot of the
-    // node, the kubelet first reports that exit, and then keeps repeating its warning.
-    let exited = server_exit(pod).and_then(|exit| exit.finished_at.as_ref());
-    let exited = exited.map_or(Timestamp::MIN, |time| time.0);
-    let warnings = obstacles::warnings(client, pod).await?.into_iter();
-    let of_volume = warnings.filter(|warning| {
-        VOLUME_FAILURES.contains(&warning.reason.as_str()) && warning.last >= exited
-    });
-    of_volume.map(|warning| (warning.first.max(exited), warning.note)).min()
+/// Returns since when the scheduler finds no node for a pod, with the words of Kubernetes.
+fn unscheduled(pod: &Pod) -> Option<(Timestamp, String)> {
+    let scheduling = pod_condition(pod, "PodScheduled").filter(|found| found.status == "False")?;
+    Some((scheduling.last_transition_time.as_ref()?.0, scheduling.message.clone()?))
 }

@@ -154,7 +154,7 @@ fn remarks(Inputs { subject, seen, applied, .. }: &Inputs) -> Remarks {
         out_of_memory: children.out_of_memory(),
         smallest_volume: children.smallest_volume(),
         slow_disk: seen.slow_disks.condition(cluster),
-        overdue: seen.overdue.clone(),
+        overdue: seen.outages.overdue.clone(),
         claim_generation: children.generation(),
         is_named_member_unknown: seen.is_named_member_unknown,
     }
