@@ -3,6 +3,7 @@
 import contextlib
 import json
 import re
+import shlex
 import time
 
 import pki
@@ -34,7 +35,7 @@ QUICK_REPAIR = {"after": "10s"}
 
 def follow_quoted(message, words):
     """Runs the kubectl command of a status message that has these words."""
-    kubectl(*re.search(f"`kubectl ([^`]*{words}[^`]*)`", message)[1].split())
+    kubectl(*shlex.split(re.search(f"`kubectl ([^`]*{words}[^`]*)`", message)[1]))
 
 
 def members(name):

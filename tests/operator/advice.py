@@ -98,3 +98,16 @@ class AdviceScenarios:
             message = says(name, "(Multi-Attach error")
             print(f"    {message}")
             check("replace-member=" in message, "the status lacks the command")
+
+    def foreign_finalizer(self):
+        """The status names the finalizer that holds a deleted pod. Its command brings the member back with its PVC."""
+        with self.cluster("finalized", repair=QUICK_REPAIR) as name:
+            before = claims(name)
+            kubectl("patch", "pod", f"{name}-1", "-p", json.dumps({"metadata": {"finalizers": ["example.com/hold"]}}))
+            kubectl("delete", "pod", f"{name}-1", "--wait=false")
+            message = says(name, "the finalizer example.com/hold")
+            print(f"    {message}")
+            follow_quoted(message, "patch pod")
+            check("replace-member" not in message, "the status advises a replacement")
+            ready(name)
+            check(claims(name) == before, "a PVC was deleted")

@@ -68,6 +68,8 @@ pub(crate) struct Overdue {
     pub(crate) obstacle: Option<String>,
     /// Whether Kubernetes has found no node for the pod, or could not mount its data volume, for longer than `repair.after`.
     pub(crate) is_blocked: bool,
+    /// The finalizers that hold the pod, if it was deleted.
+    pub(crate) finalizers: Vec<String>,
 }
 
 /// The state of the Job that fills the first PVC of a new cluster.

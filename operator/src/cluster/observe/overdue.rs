@@ -38,7 +38,11 @@ pub(super) async fn find(client: &Client, subject: &Subject, now: Timestamp) -> 
             None => obstacles::of_pod(client, pod).await,
             known => known,
         };
-        outages.overdue.insert(ordinal, Overdue { since, obstacle, is_blocked });
+        let is_deleted = pod.metadata.deletion_timestamp.is_some();
+        let finalizers = if is_deleted { pod.finalizers().to_vec() } else { Vec::new() };
+        // While a finalizer holds the pod, no new pod tries the volume, which may work again.
+        let is_blocked = is_blocked && finalizers.is_empty();
+        outages.overdue.insert(ordinal, Overdue { since, obstacle, is_blocked, finalizers });
     }
     outages
 }

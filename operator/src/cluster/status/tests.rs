@@ -447,6 +447,15 @@ fn settled_cluster_explains_missing_pod() {
 
 /// Returns the message of `Ready` for a cluster of three in which these pods cannot mount their volumes.
 fn message_with_blocked(ordinals: &[u32], plan: Plan, change: impl FnOnce(&mut Cluster)) -> String {
+    message_with_overdue(ordinals, &[], plan, change)
+}
+
+fn message_with_overdue(
+    ordinals: &[u32],
+    finalizers: &[&str],
+    plan: Plan,
+    change: impl FnOnce(&mut Cluster),
+) -> String {
     let mut cluster = validate(&object(), Limits::default());
     change(&mut cluster);
     let mut observed = outdated();
@@ -467,7 +476,8 @@ fn message_with_blocked(ordinals: &[u32], plan: Plan, change: impl FnOnce(&mut C
             crate::cluster::state::Overdue {
                 since: Timestamp::UNIX_EPOCH,
                 obstacle,
-                is_blocked: true,
+                is_blocked: finalizers.is_empty(),
+                finalizers: finalizers.iter().map(|name| (*name).to_owned()).collect(),
             },
         );
     }
@@ -538,4 +548,20 @@ fn request_without_effect_is_explained() {
         cluster.desired.replace_member = Some(Id(2))
     });
     assert!(early.contains("replace-member waits for a quorum"), "{early}");
+}
+
+#[test]
+fn held_pod_names_its_finalizer_and_costs_no_claim() {
+    for (ordinals, plan) in [
+        (&[1][..], Plan::Settled),
+        (&[1], Plan::Do(Step::DeletePod { ordinal: 1, uid: String::new() })),
+        (&[1, 2], Plan::Wait(Wait::NoQuorum { lost_cluster: None })),
+    ] {
+        let message = message_with_overdue(ordinals, &["example.com/hold"], plan, |_| ());
+        assert!(message.contains("demo-1 is held by the finalizer example.com/hold"), "{message}");
+        assert!(
+            !message.contains("replace-member") && !message.contains("delete pvc"),
+            "{message}"
+        );
+    }
 }

@@ -4,6 +4,8 @@
 //! accidents give no such evidence, for example a volume that cannot be mounted. The cluster would then wait forever. So
 //! once a member has been down for longer than `repair.after`, the status quotes the obstacle and names a way out.
 
+use serde_json::json;
+
 use super::situation::Situation;
 use crate::api::keys::{RECOVER_QUORUM, REPLACE_MEMBER};
 use crate::cluster::decide::step::Plan;
@@ -15,6 +17,28 @@ use crate::cluster::state::Overdue;
 
 /// Returns the text that extends the message of a cluster which is not ready.
 pub(super) fn advice(situation: &Situation) -> Option<String> {
+    let parts = held_pods(situation).chain(for_plan(situation));
+    parts.reduce(|earlier, next| format!("{earlier}; {next}"))
+}
+
+/// Names the finalizers that hold deleted pods. A member gets no new pod until the old one is gone, so neither its
+/// replacement nor a forced deletion would help.
+fn held_pods<'a>(situation: &Situation<'a>) -> impl Iterator<Item = String> + use<'a> {
+    let cluster = situation.cluster;
+    let held = situation.remarks.overdue.iter().filter(|(_, pod)| !pod.finalizers.is_empty());
+    held.map(move |(ordinal, Overdue { finalizers, .. })| {
+        let pod = cluster.pod_name(*ordinal);
+        let patch = json!({"metadata": {"$deleteFromPrimitiveList/finalizers": finalizers}});
+        format!(
+            "the deleted pod {pod} is held by the finalizer {}; repair the controller that has set it or, if that \
+             controller is gone, run `kubectl -n {} patch pod {pod} -p '{patch}'`",
+            finalizers.join(" and "),
+            cluster.namespace
+        )
+    })
+}
+
+fn for_plan(situation: &Situation) -> Option<String> {
     let wait = match situation.plan {
         Plan::Wait(wait) => Some(wait),
         Plan::Settled if !situation.cluster.desired.hibernated => None,
@@ -60,11 +84,12 @@ fn unknown_member(Situation { cluster, remarks, .. }: &Situation) -> Option<Stri
     ))
 }
 
-/// Returns the overdue pods whose members do not respond, or cannot follow the leader of a working quorum.
+/// Returns the overdue pods whose members do not respond, or cannot follow the leader of a working quorum. The pods
+/// of [`held_pods`] are left out.
 fn silent<'a>(situation: &Situation<'a>) -> impl Iterator<Item = (Ordinal, &'a Overdue)> + use<'a> {
     let observed = situation.observed;
     let overdue = situation.remarks.overdue.iter().map(|(ordinal, pod)| (*ordinal, pod));
-    overdue.filter(|(ordinal, _)| {
+    overdue.filter(|(_, pod)| pod.finalizers.is_empty()).filter(|(ordinal, _)| {
         observed
             .reports
             .get(ordinal)
