@@ -6,7 +6,7 @@ import time
 
 import volumes
 from accidents import QUICK_REPAIR, follow_quoted, lose_directory, members
-from kube import annotate, check, claims, conditions, get, kubectl, patch, pods, ready, temporary, uids, until
+from kube import annotate, check, claims, conditions, get, kubectl, patch, ready, temporary, uids, until
 from platforms import says
 from rollback import etcdctl, keys
 
@@ -111,3 +111,15 @@ class AdviceScenarios:
             check("replace-member" not in message, "the status advises a replacement")
             ready(name)
             check(claims(name) == before, "a PVC was deleted")
+
+    def replace_only_member(self):
+        """A request to replace the only member says to raise `replicas`, and is carried out afterwards."""
+        with self.cluster("lonely", 1) as name:
+            etcdctl(name, "put", "kept", "")
+            former = members(name)[f"{name}-0"]
+            annotate(name, "replace-member", former)
+            print("    " + says(name, "raise `replicas` first"))
+            patch(name, {"replicas": 2})
+            until(120, "the member is replaced", lambda: members(name).get(f"{name}-0", former) != former)
+            ready(name)
+            check(keys(name) == ["kept"], "the key is gone")

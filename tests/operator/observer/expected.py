@@ -97,6 +97,7 @@ EXPECTED: dict[str, Expected] = {
     "lose_zone": {"zoned": CRASH},
     "own_writes": {"forked": QUORUM_LOST | {"DiskRolledBack", "MemberExited"}},
     "unmountable": {"unmounted": CRASH},
+    "replace_only_member": {"lonely": OUTAGE | REPAIR},
     "foreign_finalizer": {"finalized": CRASH},
     "multi_attach": {"attached": CRASH},
     "recurring_mount_failure": {"restless": CRASH},

@@ -454,6 +454,9 @@ impl Planner<'_> {
             false if self.has_deleted_disk(lost.ordinal) => {
                 Plan::Wait(Wait::DeletedDisk { ordinal })
             }
+            false if self.observed.members.len() == 1 && self.desired.replicas == 1 => {
+                Plan::Wait(Wait::OnlyMember { ordinal })
+            }
             false => Plan::Wait(Wait::Quorum { ordinal }),
         })
     }

@@ -93,6 +93,10 @@ pub(crate) enum Wait {
     Quorum {
         ordinal: Ordinal,
     },
+    /// A user has asked to replace the only member, whose PVC has the only copy of the data.
+    OnlyMember {
+        ordinal: Ordinal,
+    },
     /// A listed member has a peer URL that differs from its pod's.
     PeerUrl {
         ordinal: Ordinal,
@@ -177,7 +181,7 @@ impl Wait {
             Self::DeletedDisk { .. } => reasons::DISK_DELETED,
             Self::Learner { .. } => "CopyingData",
             Self::Updated { .. } => "UpdateStopped",
-            Self::Quorum { .. } => reasons::PROTECTING_QUORUM,
+            Self::Quorum { .. } | Self::OnlyMember { .. } => reasons::PROTECTING_QUORUM,
             Self::PeerUrl { .. } => reasons::PEER_URL_CHANGED,
             Self::NoQuorum { .. } | Self::AllDisksLost => reasons::QUORUM_LOST,
             Self::Survivor { .. } => "WaitingForSurvivor",
@@ -224,6 +228,7 @@ impl Wait {
             | Self::Learner { .. }
             | Self::Updated { .. }
             | Self::Quorum { .. }
+            | Self::OnlyMember { .. }
             | Self::NoQuorum { lost_cluster: None } => Class::Passing,
         }
     }
@@ -282,11 +287,8 @@ impl Wait {
                 format!("member {cluster}-{ordinal} copies the data before it votes")
             }
             Self::Updated { ordinal } => update_stopped(cluster, namespace, *ordinal),
-            Self::Quorum { ordinal } => {
-                format!(
-                    "the other members are not healthy enough to go without {cluster}-{ordinal}"
-                )
-            }
+            Self::Quorum { ordinal } => needed_for_quorum(cluster, *ordinal),
+            Self::OnlyMember { ordinal } => only_member(cluster, *ordinal),
             Self::PeerUrl { ordinal } => format!(
                 "the member on the disk of {cluster}-{ordinal} has another peer URL; set it back with `etcdctl member update`"
             ),
@@ -305,6 +307,17 @@ impl Wait {
             ),
         }
     }
+}
+
+fn needed_for_quorum(cluster: &str, ordinal: Ordinal) -> String {
+    format!("the other members are not healthy enough to go without {cluster}-{ordinal}")
+}
+
+fn only_member(cluster: &str, ordinal: Ordinal) -> String {
+    format!(
+        "{REPLACE_MEMBER} waits, because {cluster}-{ordinal} is the only member; raise `replicas` first, so that another \
+         member copies the data"
+    )
 }
 
 fn unknown_learner(cluster: &str, namespace: &str, id: Id) -> String {

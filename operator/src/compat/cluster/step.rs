@@ -247,6 +247,9 @@ impl Plan {
                     needs_help: false,
                 }),
             },
+            complete::Plan::Wait(complete::Wait::OnlyMember { ordinal }) => {
+                Self::Wait(Wait::Quorum { ordinal })
+            }
             complete::Plan::Wait(wait) => {
                 Self::Wait(Wait::released(wait).unwrap_or_else(|later| Wait::Security {
                     reason: later.reason(),

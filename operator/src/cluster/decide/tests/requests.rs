@@ -1,0 +1,41 @@
+//! Checks when the planner holds back a `replace-member`.
+
+use k8s_openapi::jiff::Timestamp;
+
+use crate::cluster::decide::Circumstances;
+use crate::cluster::decide::members::plan;
+use crate::cluster::decide::step::{Plan, Step};
+use crate::cluster::decide::wait::Wait;
+use crate::cluster::desired::Cluster;
+use crate::cluster::manifests::tests::object;
+use crate::cluster::observed::{Id, Observed, Set};
+use crate::cluster::prepare::validate::{Limits, validate};
+use crate::cluster::status::tests::outdated;
+
+/// Returns a settled cluster with this many members, in which a user has asked to replace member 0.
+fn replacing(replicas: u32) -> (Cluster, Observed) {
+    let mut cluster = validate(&object(), Limits::default());
+    cluster.desired.replicas = replicas;
+    cluster.desired.replace_member = Some(Id(0));
+    cluster.desired.template = "old".to_owned();
+    let mut observed = outdated();
+    observed.members.truncate(replicas as usize);
+    observed.pods.retain(|ordinal, _| *ordinal < replicas);
+    observed.reports.retain(|ordinal, _| *ordinal < replicas);
+    let template = "old".to_owned();
+    observed.set = Some(Set { replicas, template, settled_template: None, is_current: true });
+    (cluster, observed)
+}
+
+#[test]
+fn only_member_is_replaced_after_a_scale_up() {
+    let (mut cluster, observed) = replacing(1);
+    let next = |cluster: &Cluster| {
+        plan(&cluster.desired, &observed, &Circumstances::default(), Timestamp::UNIX_EPOCH)
+    };
+    let Plan::Wait(wait) = next(&cluster) else { panic!("the only member is removed") };
+    assert_eq!(wait, Wait::OnlyMember { ordinal: 0 });
+    assert!(wait.message(&cluster).contains("raise `replicas` first"));
+    cluster.desired.replicas = 3;
+    assert_eq!(next(&cluster), Plan::Do(Step::SetReplicas { replicas: 3 }));
+}
