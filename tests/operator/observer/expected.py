@@ -75,6 +75,7 @@ EXPECTED: dict[str, Expected] = {
     "kamaji": {"tenants": {"CertificateProblem"}},
     "locked_out": {"denied": OUTAGE | {"AccessDenied"}, "locked": OUTAGE | {"CertificateProblem", "HandshakeFailed"}},
     "mistyped_tag": {"mistyped": OUTAGE | REFUSED},
+    "evict_crashing_member": {"crashing": OUTAGE},
     "own_secrets": {"own": {"CertificateProblem"}},
     "passwords": {"logins": REFUSED, "relogin": NONE},
     "refuse": {"demo": REFUSED},

@@ -42,7 +42,9 @@ pub(crate) async fn apply(
 ) -> Vec<String> {
     let Observation { observed, slow_disks, .. } = seen;
     let mut failures = Vec::new();
-    let pods = observed.set.as_ref().map_or(cluster.desired.replicas, |set| set.replicas);
+    // While the StatefulSet is being recreated, each PVC may still have a pod.
+    let pods_without_set = cluster.desired.replicas.max(observed.disks());
+    let pods = observed.set.as_ref().map_or(pods_without_set, |set| set.replicas);
     let has_service = observed.cluster_id.is_some() && admits_clients;
     let has_full_service = has_service && !slow_disks.narrows_service;
     let mut desired =

@@ -110,6 +110,10 @@ fn disruption_budget(cluster: &Cluster, pods: u32) -> PodDisruptionBudget {
     let spec = Some(PodDisruptionBudgetSpec {
         max_unavailable: Some(IntOrString::Int(evictions_max(pods, cluster.desired.replicas))),
         selector: Some(cluster.selector()),
+        // By default, Kubernetes never evicts the only pod of a budget while that pod is unready, so a crashing single
+        // member would block the drain of its node. With more pods, the default protects the quorum: all members are
+        // unready during an election, and a drain could then evict a majority.
+        unhealthy_pod_eviction_policy: (pods == 1).then(|| "AlwaysAllow".to_owned()),
         ..Default::default()
     });
     PodDisruptionBudget { metadata: cluster.metadata(&cluster.name), spec, status: None }
@@ -408,6 +412,17 @@ pub(crate) mod tests {
         );
         assert_eq!(longer["spec"]["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"], 15);
         assert_eq!(longer["spec"]["terminationGracePeriodSeconds"], 42);
+    }
+
+    #[test]
+    fn only_a_single_pod_may_be_evicted_while_unready() {
+        let mut object = object();
+        object.spec.replicas = 1;
+        let cluster = validate(&object, Limits::default());
+        let policies = [1, 2, 3].map(|pods| {
+            disruption_budget(&cluster, pods).spec.unwrap().unhealthy_pod_eviction_policy
+        });
+        assert_eq!(policies, [Some("AlwaysAllow".to_owned()), None, None]);
     }
 
     #[test]
