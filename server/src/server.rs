@@ -3,6 +3,7 @@
 mod cluster;
 mod corruption;
 mod damage;
+mod departure;
 mod migration;
 mod options;
 pub(crate) mod preflight;
@@ -239,7 +240,8 @@ async fn run_to_end(
     Ok(())
 }
 
-/// Starts to move clients away from this member while its disk is slow or it is cut off, as far as the flags allow.
+/// Starts to move clients away from this member while its disk is slow, it is cut off, or its removal is near, as far
+/// as the flags allow.
 fn redirect_clients(config: &Config, handle: &Handle, listeners: &Listeners) {
     handle.set_when_cut_off(config.join.when_cut_off);
     if config.join.avoids_slow_disks {
@@ -247,6 +249,9 @@ fn redirect_clients(config: &Config, handle: &Handle, listeners: &Listeners) {
         handle.disks().start(move || began.elapsed());
     }
     tokio::spawn(Arc::clone(&listeners.shedding).run(handle.clone()));
+    if let Some(start_dir) = config.join.start_dir.clone() {
+        tokio::spawn(departure::follow(start_dir, Arc::clone(&listeners.shedding)));
+    }
 }
 
 /// SIGTERM and SIGINT, which both stop the member in order.

@@ -5,6 +5,7 @@ import json
 
 from kube import NAMESPACE, check, get, kubectl, patch, ready, uids, until
 from platforms import says
+from rollback import etcdctl
 
 
 def evict(pod):
@@ -26,3 +27,18 @@ class RoutineScenarios:
             ready(name)
             patch(name, {"replicas": 2})
             until(60, "the policy is gone", lambda: policy() is None)
+
+    def shrink_with_open_connections(self):
+        """No put on an open connection fails, and no lease expires, while a cluster shrinks from three members to one."""
+        with self.cluster("shrunk") as name, contextlib.ExitStack() as undo:
+            # Each holder has a connection of its own, so some of them reach the members that leave.
+            for number in range(4):
+                command = ["/usr/local/bin/etcdctl", f"--endpoints={name}:2379", "lock", "--ttl=5", f"held/{number}"]
+                undo.enter_context(self.running(f"holder-{number}", command, None))
+            locks = lambda: etcdctl(name, "get", "--prefix", "held/", "--keys-only").split()
+            until(30, "all locks are held", lambda: len(locks()) == 4)
+            held = locks()
+            with self.writes(name, may_repeat=False, flags=["--writers=16"]):
+                patch(name, {"replicas": 1})
+                check(len(ready(name)["members"]) == 1, "a member has stayed")
+            check(locks() == held, "a lease has expired")

@@ -767,6 +767,7 @@ GROUPS = [
     ["kamaji"],
     ["grow_first"],
     ["planned_work"],
+    ["shrink_with_open_connections"],
     ["copy"],
     ["rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes"],
     ["unmountable", "unmountable_majority", "unrecoverable", "service_settings"],

@@ -69,6 +69,8 @@ pub const CLIENT_CERT_LABEL: &str = "quorate.io/client-cert";
 pub(crate) const SERVING_LABEL: &str = "quorate.io/serving";
 /// On a member's pod: the time at which its label `quorate.io/serving` became `false`.
 pub(crate) const LEFT_SERVICE_ANNOTATION: &str = "quorate.io/left-service";
+/// On a member's pod: the time at which the operator asked the member to move its clients away, before its removal.
+pub(crate) const MOVE_CLIENTS: &str = "quorate.io/move-clients";
 /// On Jobs and backups: the schedule that made them.
 pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
 /// On Jobs: the backup that they verify.

@@ -54,6 +54,7 @@ EXPECTED: dict[str, Expected] = {
     "roll": {"rolled": NONE},
     "rotate": {"rotated": NONE},
     "scale": {"scaled": NONE},
+    "shrink_with_open_connections": {"shrunk": NONE},
     "schedule": {"charted": NONE},
     "service_settings": {"routed": NONE},
     "sidecar": {"meshed": NONE},

@@ -21,6 +21,7 @@ mod copies;
 mod ctl;
 mod cut_off;
 mod demo;
+mod departure;
 mod differ;
 mod draining;
 mod durability;

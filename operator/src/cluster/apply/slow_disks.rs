@@ -31,7 +31,7 @@ pub(crate) struct SlowDisks {
     pub(crate) ratings: BTreeMap<Ordinal, DiskRating>,
     /// The names of the pods that leave the Service.
     out: BTreeSet<String>,
-    /// The names of the pods that leave for a [scale-down](super::departures), which slow disks put off, or for a rollback.
+    /// The names of the pods that leave for a [removal](super::departures), which slow disks put off, or for a rollback.
     departing: BTreeSet<String>,
     /// Whether an older operator has made a pod or a template.
     lacks_label: bool,

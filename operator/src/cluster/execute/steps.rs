@@ -17,10 +17,12 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::executor::{Executor, StepError};
-use crate::api::keys::{CLUSTER_LABEL, RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE};
+use crate::api::keys::{
+    CLUSTER_LABEL, MOVE_CLIENTS, RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE,
+};
 use crate::api::v1alpha1::{QuorateCluster, Snapshot, Store};
 use crate::backup::volume::join_archiver;
-use crate::cluster::apply::departures::has_just_left;
+use crate::cluster::apply::departures::Clients;
 use crate::cluster::apply::recreate::recreate;
 use crate::cluster::decide::step::Step;
 use crate::cluster::manifests::{self, jobs};
@@ -76,7 +78,7 @@ impl Executor<'_> {
                 result => Ok(result?),
             },
             Step::RemoveMember { ordinal, id } => {
-                self.check_departed(*ordinal).await?;
+                self.move_clients(*ordinal).await?;
                 self.member()?.remove(*id).await.map_err(membership_error)
             }
             Step::SetPeerUrl { ordinal, id } | Step::SetPeerScheme { ordinal, id } => {
@@ -313,21 +315,24 @@ impl Executor<'_> {
 
     // --- Members ---------------------------------------------------------------------------------------------------
 
-    /// Fails while the pod that a scale-down removes may still get new connections. It reads the pod again, because
-    /// this reconcile may just have taken the pod out of the Service.
-    async fn check_departed(&self, ordinal: Ordinal) -> Result<(), StepError> {
-        if ordinal < self.cluster.desired.replicas {
-            return Ok(());
-        }
+    /// Asks a member that has left the Service to move its clients, and fails until they are gone. It reads the pod
+    /// again, because this reconcile may just have taken the pod out of the Service.
+    async fn move_clients(&self, ordinal: Ordinal) -> Result<(), StepError> {
         let name = self.cluster.pod_name(ordinal);
-        match self.api::<Pod>().find(&name).await? {
-            Some(pod)
-                if has_just_left(&pod, self.cluster.spec.service.drain_s(), Timestamp::now()) =>
-            {
-                Err(StepError::TooEarly(format!("the pod {name} is leaving the Service")))
+        let Some(pod) = self.api::<Pod>().find(&name).await? else { return Ok(()) };
+        let now = Timestamp::now();
+        let reason = match Clients::of(&pod, self.cluster.spec.service.drain_s(), now) {
+            Clients::Gone => return Ok(()),
+            Clients::Arriving => "is leaving the Service",
+            Clients::Moving => "is moving its clients",
+            Clients::Connected => {
+                let metadata = json!({"uid": pod.uid(), "annotations": {MOVE_CLIENTS: now}});
+                let patch = Patch::Merge(json!({"metadata": metadata}));
+                self.api::<Pod>().patch(&name, &PatchParams::default(), &patch).await?;
+                "is moving its clients"
             }
-            _ => Ok(()),
-        }
+        };
+        Err(StepError::TooEarly(format!("the pod {name} {reason}")))
     }
 
     fn member(&self) -> Result<&MemberClient, StepError> {

@@ -10,11 +10,12 @@ pub(crate) mod tls;
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetUpdateStrategy};
 use k8s_openapi::api::core::v1::{
-    ConfigMap, ConfigMapProjection, Container, ContainerPort, HTTPGetAction, KeyToPath, Lifecycle,
-    LifecycleHandler, ObjectFieldSelector, PersistentVolumeClaim, PersistentVolumeClaimSpec,
-    PodAffinityTerm, PodAntiAffinity, PodSpec, PodTemplateSpec, Probe, ProjectedVolumeSource,
-    Service, ServicePort, ServiceSpec, SleepAction, TopologySpreadConstraint, Volume, VolumeMount,
-    VolumeProjection, VolumeResourceRequirements, WeightedPodAffinityTerm,
+    ConfigMap, ConfigMapProjection, Container, ContainerPort, DownwardAPIProjection,
+    DownwardAPIVolumeFile, HTTPGetAction, KeyToPath, Lifecycle, LifecycleHandler,
+    ObjectFieldSelector, PersistentVolumeClaim, PersistentVolumeClaimSpec, PodAffinityTerm,
+    PodAntiAffinity, PodSpec, PodTemplateSpec, Probe, ProjectedVolumeSource, Service, ServicePort,
+    ServiceSpec, SleepAction, TopologySpreadConstraint, Volume, VolumeMount, VolumeProjection,
+    VolumeResourceRequirements, WeightedPodAffinityTerm,
 };
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -27,8 +28,8 @@ use super::desired::{COMPACT_WHEN_FULL, Cluster, Ports, map};
 use super::inventory::{Generation, template_name};
 use super::observed::{Id, Ordinal};
 use crate::api::keys::{
-    CLIENT_PORT, CLUSTER_LABEL, CLUSTER_UID_LABEL, METRICS_PORT, PEER_PORT, SERVING_LABEL,
-    TEMPLATE_LABEL,
+    CLIENT_PORT, CLUSTER_LABEL, CLUSTER_UID_LABEL, METRICS_PORT, MOVE_CLIENTS, PEER_PORT,
+    SERVING_LABEL, TEMPLATE_LABEL,
 };
 use crate::pods;
 use crate::values::{Version, version};
@@ -41,6 +42,9 @@ const QUOTA_FILE: &str = "quotas.yaml";
 /// The part of the grace period that a member has for stopping, after its `preStop` hook has waited.
 const STOP_S_MAX: i64 = 27;
 const FIRST_WITH_QUOTAS: Version = (0, 3);
+/// The server moves its clients away whenever this file in [`START`] changes.
+pub(crate) const MOVE_CLIENTS_FILE: &str = "move-clients";
+const FIRST_THAT_MOVES_CLIENTS: Version = (0, 8);
 
 /// Returns the Services and the PodDisruptionBudget of a cluster that has this number of pods now, with these ports.
 ///
@@ -256,6 +260,20 @@ fn start_volume(cluster: &Cluster) -> Volume {
         let name = quotas_name(&cluster.name);
         let map = ConfigMapProjection { name, optional: Some(true), items: Some(vec![only]) };
         sources.push(VolumeProjection { config_map: Some(map), ..Default::default() });
+    }
+    // The hash does not cover this source either.
+    if release.is_none_or(|release| release >= FIRST_THAT_MOVES_CLIENTS) {
+        let annotation = ObjectFieldSelector {
+            api_version: Some("v1".to_owned()),
+            field_path: format!("metadata.annotations['{MOVE_CLIENTS}']"),
+        };
+        let file = DownwardAPIVolumeFile {
+            path: MOVE_CLIENTS_FILE.to_owned(),
+            field_ref: Some(annotation),
+            ..Default::default()
+        };
+        let downward_api = Some(DownwardAPIProjection { items: Some(vec![file]) });
+        sources.push(VolumeProjection { downward_api, ..Default::default() });
     }
     let projected = ProjectedVolumeSource { sources: Some(sources), ..Default::default() };
     Volume { name: "start".to_owned(), projected: Some(projected), ..Default::default() }

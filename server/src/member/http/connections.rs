@@ -265,7 +265,7 @@ async fn serve(
         let http = http(&port, streams, keep_alive.clone());
         let connection = http.serve_connection_with_upgrades(TokioIo::new(stream), service);
         // Without the box, a silent client would take the memory of hyper's state.
-        let connection = client.serve(Box::pin(connection), port.stop.clone());
+        let connection = client.serve(Box::pin(connection), port.stop.clone(), &account);
         let connection = Box::pin(sender.serve(half_close.serve(watched, &presence, connection)));
         let connection = Box::pin(intake.serve(link.serve(connection)));
         let end = presence.serve(probed, &intake, connection).await;

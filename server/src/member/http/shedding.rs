@@ -10,6 +10,8 @@
 //! its watchers has had no response since the compacted revision, because that watcher could not resume. A cut-off
 //! member ends that stream too, because its watchers would get no event. Lease renewals, locks,
 //! downloads and watches of the JSON gateway stay on their connections.
+//!
+//! Before its removal, a member starts a single round that ends all those streams too, as a stop does.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -29,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use super::link::authority;
 use crate::config::Url;
 use crate::member::grpc::EndOfWatch;
-use crate::member::net::Stream;
+use crate::member::net::{Account, Stream};
 use crate::member::runtime::handle::Handle;
 
 /// The time between two checks whether the member sheds.
@@ -61,10 +63,18 @@ impl Reason {
     }
 }
 
+/// The streams that a round ends.
+#[derive(Clone, Copy, Default)]
+enum Ending {
+    #[default]
+    Watches,
+    AllStreams,
+}
+
 /// Signals the rounds to all connections.
 #[derive(Default)]
 pub(crate) struct Shedding {
-    rounds: watch::Sender<()>,
+    rounds: watch::Sender<Ending>,
     /// The addresses that the member list has for this member.
     advertised: Vec<Authority>,
 }
@@ -73,6 +83,11 @@ impl Shedding {
     pub(crate) fn new(advertised: &[Url]) -> Self {
         let address = |url: &Url| url.as_str().split_once("://")?.1.parse().ok();
         Self { advertised: advertised.iter().filter_map(address).collect(), ..Self::default() }
+    }
+
+    /// Asks each client that can reach another member to go there with all its calls.
+    pub(crate) fn move_all(&self) {
+        self.rounds.send_replace(Ending::AllStreams);
     }
 
     /// Starts rounds whenever the member sheds.
@@ -101,7 +116,7 @@ impl Shedding {
         let mut next_round = began;
         while Reason::of(handle) == Some(reason) {
             if Instant::now() >= next_round {
-                self.rounds.send_replace(());
+                self.rounds.send_replace(Ending::Watches);
                 next_round = Instant::now() + reason.pause(began.elapsed());
             }
             sleep(POLL).await;
@@ -187,32 +202,37 @@ impl Client {
         &self,
         mut connection: Pin<Box<dyn Connection<T> + '_>>,
         mut stop: watch::Receiver<bool>,
+        account: &Account,
     ) -> T {
         // Before its first turn, hyper would close the connection, although the client has sent a request.
         if let Some(end) = poll_immediate(&mut connection).await {
             return end;
         }
-        let is_shed = tokio::select! {
+        let round = tokio::select! {
             biased;
-            _ = stop.wait_for(|stop| *stop) => false,
-            () = self.next_round() => true,
+            _ = stop.wait_for(|stop| *stop) => None,
+            ending = self.next_round() => Some(ending),
             end = &mut connection => return end,
         };
         connection.as_mut().ask_to_close();
-        if is_shed {
+        if let Some(ending) = round {
             if let Ok(end) = tokio::time::timeout(GOAWAY_ARRIVAL, &mut connection).await {
                 return end;
             }
-            self.moved.cancel();
+            match ending {
+                Ending::Watches => self.moved.cancel(),
+                Ending::AllStreams => account.announce_stop(),
+            }
         }
         connection.await
     }
 
     /// Waits for a round in which this client can move.
-    async fn next_round(&self) {
+    async fn next_round(&self) -> Ending {
         let mut rounds = self.shedding.rounds.subscribe();
         // `self` holds the sender, so the channel stays open.
         while rounds.changed().await.is_ok() && self.can_move.get() != Some(&true) {}
+        *rounds.borrow()
     }
 }
 
