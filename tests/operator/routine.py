@@ -42,3 +42,24 @@ class RoutineScenarios:
                 patch(name, {"replicas": 1})
                 check(len(ready(name)["members"]) == 1, "a member has stayed")
             check(locks() == held, "a lease has expired")
+
+    def mistyped_size(self):
+        """A corrected size reaches the PVC, or the status names that PVC. The request of an autoresizer stays."""
+        with self.cluster("oversized", 1) as name:
+            claim = f"data-{name}-0"
+            request = lambda: get("pvc", claim)["spec"]["resources"]["requests"]["storage"]
+
+            def resize(size, expected):
+                patch(name, {"storage": {"size": size}})
+                ready(name)
+                until(30, f"the PVC requests {expected}", lambda: request() == expected)
+
+            # The lab expands no volume, so each request stays unmet.
+            resize("20Ti", "20Ti")
+            resize("100Mi", "20Ti")
+            print("    " + says(name, f"{claim} still requests 20Ti"))
+            # Older releases of Kubernetes lower no request.
+            if int(json.loads(kubectl("version", "-o", "json"))["serverVersion"]["minor"].rstrip("+")) >= 32:
+                resize("200Mi", "200Mi")
+                kubectl("patch", "pvc", claim, "-p", json.dumps({"spec": {"resources": {"requests": {"storage": "1Gi"}}}}))
+                resize("300Mi", "1Gi")

@@ -772,7 +772,7 @@ GROUPS = [
     ["rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes"],
     ["unmountable", "unmountable_majority", "unrecoverable", "service_settings"],
     ["passing_mount_failure", "recurring_mount_failure", "multi_attach", "foreign_finalizer", "replace_only_member"],
-    ["evict_crashing_member"],
+    ["evict_crashing_member", "mistyped_size"],
     ["lose_everything"],
     ["manual"],
     # These end the operator or nodes, so nothing else runs meanwhile.
@@ -790,7 +790,7 @@ NEED_LAB = [
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
     "corrupt_store", "cut_off", "fleet", "small_volume", "fresh_forecast", "manual", "alerts",
     "rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes",
-    "unmountable", "unmountable_majority", "lose_zone", "colocated", "rewritten_config_map", "recurring_mount_failure",
+    "unmountable", "unmountable_majority", "lose_zone", "colocated", "rewritten_config_map", "mistyped_size", "recurring_mount_failure",
 ]
 # These start dozens of clusters, so they need optimized members, and run only if the command line names them.
 LARGE = ["idle", "fleet"]

@@ -112,6 +112,8 @@ pub(crate) const PURPOSE: &str = "quorate.io/recreated-for";
 pub(crate) const QUOTA_VERSION: &str = "quorate.io/quota-version";
 /// On a PVC: the member that stored its data there.
 pub const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
+/// On a PVC: the bytes to which the operator has last set its request. The operator lowers no other request.
+pub(crate) const REQUESTED_BYTES: &str = "quorate.io/requested-bytes";
 /// On a PVC: the image tag with which its member last answered.
 pub const TAG_ANNOTATION: &str = "quorate.io/image-tag";
 /// On a PVC: the settings such as `config.compactWhenFull` that its cluster has on, as JSON. A cluster that adopts the PVC

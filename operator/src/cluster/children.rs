@@ -116,7 +116,7 @@ pub(crate) fn requested_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
     bytes(claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")?)
 }
 
-fn capacity_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
+pub(crate) fn capacity_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
     bytes(claim.status.as_ref()?.capacity.as_ref()?.get("storage")?)
 }
 

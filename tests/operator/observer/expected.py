@@ -40,6 +40,7 @@ EXPECTED: dict[str, Expected] = {
     "kill_operator": {"stubborn": NONE},
     "last_release": {"last": NONE},
     "late_time": {"late": NONE},
+    "mistyped_size": {"oversized": NONE},
     "operator_rollback": {"recorded": NONE},
     "password_users": {"named": NONE},
     "pause": {"paused": NONE},

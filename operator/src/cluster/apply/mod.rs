@@ -2,7 +2,8 @@
 //!
 //! | file | keeps |
 //! |---|---|
-//! | `objects` | the Services and other small objects, and the labels, annotations and sizes of pods and PVCs |
+//! | `objects` | the Services and other small objects, and the labels and annotations of pods and PVCs |
+//! | `sizes` | the requests of the PVCs |
 //! | `relabel` | `spec.commonMetadata` on existing objects |
 //! | `slow_disks`, `departures` | the choice of pods in the client Service |
 //! | `forecast` | the Job that tries `bootstrap.fromNewest` while the cluster lives |
@@ -13,6 +14,7 @@ pub(super) mod forecast;
 pub(super) mod objects;
 pub(super) mod recreate;
 mod relabel;
+mod sizes;
 pub(super) mod slow_disks;
 
 use kube::Client;
@@ -34,9 +36,9 @@ pub(crate) async fn apply(
         let admits_clients = security.admits_clients(cluster);
         let mut failures = objects::apply(client, cluster, children, seen, admits_clients).await;
         failures.extend(unlabelled.failures);
-        let unexpanded = objects::expand(client, cluster, children, &mut failures).await;
+        let unresized = sizes::resize(client, cluster, children, &mut failures).await;
         let job_error = || pods::pod_error("jobs.", cluster.spec.jobs.as_ref()?);
-        let hint = unexpanded.or_else(job_error).or(unlabelled.refusal);
+        let hint = unresized.or_else(job_error).or(unlabelled.refusal);
         (failures, hint.or_else(|| cluster.spec.common_metadata.hint()))
     });
     let ((failures, hint), forecast) =

@@ -15,11 +15,11 @@ use tracing::instrument;
 use super::slow_disks::SlowDisks;
 use crate::api::keys::{
     ADOPTED_FROM, CLUSTER_UID_LABEL, FORMER_CLUSTER, LEFT_SERVICE_ANNOTATION, LOST_NODE_ANNOTATION,
-    MEMBER_ANNOTATION, NAMESPACE_ANNOTATION, REPLACE_MEMBER, ROLLED_BACK_ANNOTATION, SERVING_LABEL,
+    MEMBER_ANNOTATION, NAMESPACE_ANNOTATION, ROLLED_BACK_ANNOTATION, SERVING_LABEL,
     SWITCHES_ANNOTATION, TAG_ANNOTATION, VOLUME_FAILURE,
 };
 use crate::api::v1alpha1::{ConfigSwitches, OnDelete, TlsMode};
-use crate::cluster::children::{Children, LostNode, ordinal_of, requested_bytes};
+use crate::cluster::children::{Children, LostNode, ordinal_of};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::tls::{certificate, network_policy};
 use crate::cluster::manifests::{narrowed_client_service, services_and_budget};
@@ -105,43 +105,6 @@ async fn label_pods(
         }
     }
     Ok(())
-}
-
-/// Expands the PVCs that are smaller than `storage.size`.
-///
-/// If the API server refuses an expansion, the cluster is as healthy as before, so the function returns the refusal as
-/// a hint. Other errors go into `failures`.
-pub(crate) async fn expand(
-    client: &Client,
-    cluster: &Cluster,
-    children: &Children,
-    failures: &mut Vec<String>,
-) -> Option<String> {
-    let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &cluster.namespace);
-    let is_small = |claim: &&PersistentVolumeClaim| {
-        claim.labels().get(CLUSTER_UID_LABEL) == Some(&cluster.uid)
-            && requested_bytes(claim).is_some_and(|bytes| bytes < cluster.storage_bytes)
-    };
-    let mut refusal = None;
-    for claim in children.claims.iter().filter(is_small) {
-        let spec = json!({"resources": {"requests": {"storage": cluster.spec.storage.size}}});
-        let patch = Patch::Merge(json!({"metadata": {"uid": claim.uid()}, "spec": spec}));
-        if let Err(error) = claims.patch(&claim.name_any(), &PatchParams::default(), &patch).await {
-            if !matches!(&error, kube::Error::Api(status) if [403, 422].contains(&status.code)) {
-                failures.push(format!("PVC {}: {}", claim.name_any(), reason(&error)));
-                continue;
-            }
-            let Cluster { name, namespace, .. } = cluster;
-            let member = claim.annotations().get(MEMBER_ANNOTATION).map_or("ID", String::as_str);
-            refusal.get_or_insert(format!(
-                "{} is below storage.size and was not expanded ({}); to give its member a new PVC, run `kubectl -n \
-                 {namespace} annotate qc {name} --overwrite {REPLACE_MEMBER}={member}`",
-                claim.name_any(),
-                reason(&error)
-            ));
-        }
-    }
-    refusal
 }
 
 /// Applies an object, or deletes it if the manifest has neither `spec` nor `data`. With `adopts`, an object that an
