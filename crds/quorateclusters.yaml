@@ -4205,16 +4205,11 @@ spec:
                       `config.quotaBytes` of 2Gi can need 10Gi.
                     x-kubernetes-int-or-string: true
                   storageClassName:
-                    description: "StorageClass of the PVCs. Default: the default class of the Kubernetes cluster."
+                    description: "StorageClass of the PVCs. Default: the default class of the Kubernetes cluster. A change applies to new PVCs only."
                     type: string
                 required:
                 - size
                 type: object
-                x-kubernetes-validations:
-                - message: the storage class of a cluster cannot change
-                  rule: >-
-                    has(self.storageClassName) == has(oldSelf.storageClassName) &&
-                    (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
               tls:
                 default:
                   allowPlaintext: false
@@ -4394,7 +4389,7 @@ spec:
                 type: string
               conditions:
                 default: []
-                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OutOfMemory`, `SlowDisk`, `SmallStorage` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`."
+                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`, `OutOfMemory`, `SlowDisk`, `SmallStorage` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

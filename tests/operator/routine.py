@@ -3,7 +3,8 @@
 import contextlib
 import json
 
-from kube import NAMESPACE, check, get, kubectl, patch, ready, uids, until
+from accidents import follow_quoted
+from kube import NAMESPACE, apply, check, claims, cluster, conditions, get, kubectl, patch, ready, temporary, uids, until
 from platforms import says
 from rollback import etcdctl
 
@@ -63,3 +64,37 @@ class RoutineScenarios:
                 resize("200Mi", "200Mi")
                 kubectl("patch", "pvc", claim, "-p", json.dumps({"spec": {"resources": {"requests": {"storage": "1Gi"}}}}))
                 resize("300Mi", "1Gi")
+
+    def mistyped_class(self):
+        """A cluster with a wrong StorageClass starts once a user has corrected or removed it, and run one command."""
+        for name, correction in (("misclassed", "local"), ("declassed", None)):
+            apply(cluster(name, 1, storage={"size": "100Mi", "onDelete": "Delete", "storageClassName": "missing"}))
+            try:
+                says(name, "cannot run")
+                before = claims(name)
+                patch(name, {"storage": {"storageClassName": correction}})
+                message = says(name, "have never had a volume")
+                print(f"    {message}")
+                check(claims(name) == before, "the operator has deleted a PVC")
+                follow_quoted(message, "delete pvc/")
+                ready(name)
+            finally:
+                kubectl("delete", "qc", name)
+
+    def change_class(self):
+        """The members move to another StorageClass one at a time and on request, without a failed put or a warning."""
+        fast = {"provisioner": "lab/local", "volumeBindingMode": "WaitForFirstConsumer"}
+        with temporary("storage.k8s.io/v1", "StorageClass", "fast", **fast), self.cluster("reclassed") as name:
+            before = uids(name), claims(name)
+            listed = lambda: conditions(name).get("OldStorageClass", {}).get("message", "")
+            with self.writes(name, may_repeat=False):
+                patch(name, {"storage": {"storageClassName": "fast"}})
+                ready(name)
+                check((uids(name), claims(name)) == before, "a pod or a PVC was replaced unasked")
+                check(f"of {name}-0, {name}-1, {name}-2 do not" in listed(), f"the list is wrong: {listed()}")
+                for ordinal in range(3):
+                    follow_quoted(listed(), "replace-member")
+                    until(90, "the member has left the list", lambda: f"{name}-{ordinal}" not in listed())
+                    ready(name)
+            classes = {get("pvc", claim)["spec"]["storageClassName"] for claim in claims(name)}
+            check(classes == {"fast"} and not listed(), f"the PVCs have {classes}")

@@ -237,12 +237,6 @@ class Suite(
                 check(message in str(error), f"{error} does not name {message}")
             else:
                 raise Failure(f"a cluster with a wrong {message} was accepted")
-        try:
-            patch("demo", {"storage": {"storageClassName": "other"}})
-        except Failure as error:
-            check("storage class" in str(error), str(error))
-        else:
-            raise Failure("the storage class changed")
         patch("demo", {"storage": {"size": "1Mi"}})
         until(20, "the mistake is reported", lambda: conditions("demo")["Ready"]["reason"] == "SpecRefused")
         patch("demo", {"storage": {"size": "1Gi"}})
@@ -767,12 +761,12 @@ GROUPS = [
     ["kamaji"],
     ["grow_first"],
     ["planned_work"],
-    ["shrink_with_open_connections"],
+    ["shrink_with_open_connections", "change_class"],
     ["copy"],
     ["rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes"],
     ["unmountable", "unmountable_majority", "unrecoverable", "service_settings"],
     ["passing_mount_failure", "recurring_mount_failure", "multi_attach", "foreign_finalizer", "replace_only_member"],
-    ["evict_crashing_member", "mistyped_size"],
+    ["evict_crashing_member", "mistyped_size", "mistyped_class"],
     ["lose_everything"],
     ["manual"],
     # These end the operator or nodes, so nothing else runs meanwhile.
@@ -790,7 +784,7 @@ NEED_LAB = [
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
     "corrupt_store", "cut_off", "fleet", "small_volume", "fresh_forecast", "manual", "alerts",
     "rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes",
-    "unmountable", "unmountable_majority", "lose_zone", "colocated", "rewritten_config_map", "mistyped_size", "recurring_mount_failure",
+    "unmountable", "unmountable_majority", "lose_zone", "colocated", "rewritten_config_map", "change_class", "mistyped_class", "mistyped_size", "recurring_mount_failure",
 ]
 # These start dozens of clusters, so they need optimized members, and run only if the command line names them.
 LARGE = ["idle", "fleet"]

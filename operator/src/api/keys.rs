@@ -108,6 +108,8 @@ pub const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
 /// On the StatefulSet: the PVC size, owner and `commonMetadata` for which the operator recreated it. Without this record,
 /// a webhook that rounds the size would make the operator recreate the StatefulSet again and again.
 pub(crate) const PURPOSE: &str = "quorate.io/recreated-for";
+/// On the StatefulSet: the `storageClassName` for which the operator last recreated it, as JSON.
+pub(crate) const PURPOSE_CLASS: &str = "quorate.io/recreated-for-class";
 /// On a member's pod: the version of the quota file. The change makes the kubelet update that file at once.
 pub(crate) const QUOTA_VERSION: &str = "quorate.io/quota-version";
 /// On a PVC: the member that stored its data there.

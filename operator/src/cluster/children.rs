@@ -120,6 +120,16 @@ pub(crate) fn capacity_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
     bytes(claim.status.as_ref()?.capacity.as_ref()?.get("storage")?)
 }
 
+pub(crate) fn class_of(claim: &PersistentVolumeClaim) -> Option<&String> {
+    claim.spec.as_ref()?.storage_class_name.as_ref()
+}
+
+/// Returns whether a PVC has never had a volume, and so has no data. A PVC keeps the name of its volume for ever.
+pub(crate) fn is_unbound(claim: &PersistentVolumeClaim) -> bool {
+    let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
+    volume.is_none_or(str::is_empty) && !claim.annotations().contains_key(MEMBER_ANNOTATION)
+}
+
 pub(crate) fn is_ready(pod: &KubePod) -> bool {
     pod_condition(pod, "Ready").is_some_and(|ready| ready.status == "True")
 }
@@ -252,6 +262,11 @@ impl Children {
             .iter()
             .filter_map(|claim| Some((capacity_bytes(claim)?, claim.name_any())))
             .min()
+    }
+
+    /// Returns whether no PVC of the cluster has ever had a volume, so that no member has ever run.
+    pub(crate) fn has_never_bound(&self) -> bool {
+        self.inventory.recorded_id.is_none() && self.claims.iter().all(is_unbound)
     }
 
     /// Returns the template from which Kubernetes creates the next PVC.

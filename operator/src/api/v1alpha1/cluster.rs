@@ -142,13 +142,10 @@ pub(crate) fn three() -> i32 {
 
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
-#[x_kube(validation = Rule::new("has(self.storageClassName) == has(oldSelf.storageClassName) && \
-    (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)")
-    .message("the storage class of a cluster cannot change"))]
 pub struct Storage {
     /// Size of each member's PVC. It may grow, never shrink. The default `config.quotaBytes` of 2Gi can need 10Gi.
     pub size: Quantity,
-    /// StorageClass of the PVCs. Default: the default class of the Kubernetes cluster.
+    /// StorageClass of the PVCs. Default: the default class of the Kubernetes cluster. A change applies to new PVCs only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub storage_class_name: Option<String>,
     /// Whether the PVCs are deleted with the cluster.

@@ -43,8 +43,8 @@ pub(crate) struct ClusterStatus {
     pub(crate) last_backup: Option<LastBackup>,
     /// The state of TLS and auth.
     pub(crate) security: SecurityStatus,
-    /// `Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OutOfMemory`,
-    /// `SlowDisk`, `SmallStorage` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone.
+    /// `Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`,
+    /// `OutOfMemory`, `SlowDisk`, `SmallStorage` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone.
     /// `bootstrap.fromNewest` adds `Recoverable`.
     pub(crate) conditions: Vec<Condition>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -29,7 +29,7 @@ pub(crate) async fn is_due(
         return Ok(false);
     };
     // `decide` checks this too. Checking here only avoids needless dry runs.
-    let is_safe = may_recreate_set(&cluster.desired, observed);
+    let is_safe = may_recreate_set(&cluster.desired, observed, children.has_never_bound());
     if !is_safe || set.metadata.deletion_timestamp.is_some() {
         return Ok(false);
     }
@@ -47,7 +47,7 @@ pub(crate) async fn is_due(
     };
     tried.map(|()| true).map_err(|error| {
         format!(
-            "new PVCs keep their old size and labels, because the StatefulSet cannot be recreated: {}",
+            "new PVCs keep their old size, class and labels, because the StatefulSet cannot be recreated: {}",
             reason(&error)
         )
     })

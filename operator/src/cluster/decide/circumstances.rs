@@ -38,6 +38,10 @@ pub struct Circumstances {
     pub(crate) own_writes: BTreeSet<Ordinal>,
     /// The pods for which Kubernetes has found no node, or could not mount the volume, for longer than `repair.after`.
     pub(crate) blocked: BTreeSet<Ordinal>,
+    /// Whether the next PVC would get another StorageClass than the spec names.
+    pub(crate) is_class_outdated: bool,
+    /// Whether no PVC of the cluster has ever had a volume.
+    pub(crate) has_never_bound: bool,
 }
 
 impl Circumstances {
@@ -54,6 +58,11 @@ impl Circumstances {
         Self {
             foreign_step_since: foreign.map(|operation| operation.since.0),
             is_set_outdated: applied.is_set_outdated,
+            is_class_outdated: children
+                .set
+                .as_ref()
+                .is_some_and(|set| successor::has_other_class(cluster, set)),
+            has_never_bound: children.has_never_bound(),
             is_separation_asked: is_separation_asked(object, children),
             origin: children.origin(&cluster.namespace),
             must_roll_first: must_roll_first(subject),

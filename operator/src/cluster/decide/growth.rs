@@ -9,7 +9,7 @@
 //! | alters labels, annotations or the ServiceAccount | a NetworkPolicy or a mesh may need them for peer traffic |
 //! | gives the next pod other TLS ports | a switch advances only while all pods respond |
 //! | has another image | a learner would install the state snapshot of another version |
-//! | has another PVC size | the StatefulSet gets that size only between rolls |
+//! | has another PVC size or class | the StatefulSet gets those only between rolls |
 //! | meets a full store, or a member that ran out of memory | the new settings may be the remedy |
 //!
 //! # Why this is safe

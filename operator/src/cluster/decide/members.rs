@@ -355,7 +355,8 @@ impl Planner<'_> {
     fn remove_learner(&self) -> Option<Plan> {
         let learner = self.observed.learner()?;
         let ordinal = learner.ordinal?;
-        let is_useless = ordinal >= self.desired.replicas || self.is_lost(learner);
+        let is_useless = ordinal >= self.desired.replicas
+            || self.is_lost(learner) && !self.awaits_class(learner);
         is_useless.then(|| Plan::Do(removal(learner, ordinal)))
     }
 
@@ -443,7 +444,12 @@ impl Planner<'_> {
     fn remove_lost_voter(&self) -> Option<Plan> {
         let serves = |member: &Member| self.observed.report(member).is_some();
         let lost = self.observed.voters().filter(|member| self.is_lost(member));
-        let lost = lost.min_by_key(|member| (!self.can_remove(member), serves(member)))?;
+        let lost = lost.min_by_key(|member| {
+            (self.awaits_class(member), !self.can_remove(member), serves(member))
+        })?;
+        if self.awaits_class(lost) {
+            return Some(Plan::Wait(Wait::StorageClass));
+        }
         // A member that a user has asked to replace may still serve. Add the missing members before removing it.
         if self.first_gap().is_some() && serves(lost) {
             return None;
@@ -461,16 +467,25 @@ impl Planner<'_> {
         })
     }
 
+    /// Returns whether a requested replacement would cost a PVC only to create another one of the former StorageClass.
+    fn awaits_class(&self, member: &Member) -> bool {
+        self.circumstances.is_class_outdated && !self.needs_repair(member)
+    }
+
     fn is_lost(&self, member: &Member) -> bool {
+        self.desired.replace_member == Some(member.id) || self.needs_repair(member)
+    }
+
+    fn needs_repair(&self, member: &Member) -> bool {
         let pod = member.ordinal.and_then(|ordinal| self.observed.pods.get(&ordinal));
-        let is_asked =
-            self.desired.replace_member == Some(member.id) || self.has_deleted_disk(member.ordinal);
         let is_gone = member.ordinal.is_some_and(|ordinal| self.is_data_gone(ordinal))
             || pod.is_some_and(|pod| self.has_lost_node(pod))
                 && self.observed.report(member).is_none();
         let may_repair = self.desired.repairs
             && !member.ordinal.is_some_and(|ordinal| self.has_own_writes(ordinal));
-        is_asked || self.observed.has_left(member) || may_repair && is_gone
+        self.has_deleted_disk(member.ordinal)
+            || self.observed.has_left(member)
+            || may_repair && is_gone
     }
 
     fn has_lost_node(&self, pod: &Pod) -> bool {

@@ -7,7 +7,7 @@
 //! | the spec has a `Hold` like `paused`, or another operator process is taking a step | wait |
 //! | a restore under the same name has its data | a step of `restore` (earlier steps run beside those below) |
 //! | members deny the operator | wait, unless the cluster is new and switches to TLS |
-//! | the next PVC would get an outdated size or owner | recreate the StatefulSet |
+//! | the next PVC would get an outdated size, class or owner | recreate the StatefulSet |
 //! | `members` has a step: form, recover, repair, roll or scale | that step |
 //! | a peer URL has the wrong scheme | change the scheme; this also precedes a new learner |
 //! | otherwise | the reason of `members` or of TLS to wait, if there is one |
@@ -113,7 +113,9 @@ fn for_members(
 ) -> Plan {
     // Kubernetes creates PVCs from the StatefulSet's template, so replace an outdated template before any step that
     // leads to a new PVC.
-    if circumstances.is_set_outdated && may_recreate_set(desired, observed) {
+    if circumstances.is_set_outdated
+        && may_recreate_set(desired, observed, circumstances.has_never_bound)
+    {
         return Plan::Do(Step::RecreateSet);
     }
     // A copy of a cluster has a member list that names pods in another namespace. If a user asks to separate the copy,
@@ -142,14 +144,20 @@ fn for_members(
 /// Returns whether the operator may delete the StatefulSet in order to recreate it.
 ///
 /// The operator may crash between the deletion and the creation. So the step is safe only if the next reconcile would
-/// create the same StatefulSet.
-pub(crate) fn may_recreate_set(desired: &DesiredMembers, observed: &Observed) -> bool {
+/// create the same StatefulSet. And while the StatefulSet is gone, nothing restarts a deleted pod, so the members must
+/// have a quorum. If no PVC has ever been bound, there are no members to protect, and the outdated template may be the
+/// very reason why.
+pub(crate) fn may_recreate_set(
+    desired: &DesiredMembers,
+    observed: &Observed,
+    has_never_bound: bool,
+) -> bool {
     // During a roll, the StatefulSet is the only record of the template that worked.
     let is_calm = |set: &Set| set.settled_template.is_none() && set.template == desired.template;
     let would_return = !desired.is_refused
         && !desired.hibernated
         && observed.claims.values().all(|claim| claim.foreign.is_none());
-    let is_safe = observed.has_quorum
+    let is_safe = (observed.has_quorum || has_never_bound)
         && observed.copied_from.is_none()
         && observed.set.as_ref().is_some_and(is_calm);
     is_safe && would_return

@@ -97,6 +97,8 @@ pub(crate) enum Wait {
     OnlyMember {
         ordinal: Ordinal,
     },
+    /// A requested replacement waits until new PVCs get the StorageClass of the spec.
+    StorageClass,
     /// A listed member has a peer URL that differs from its pod's.
     PeerUrl {
         ordinal: Ordinal,
@@ -179,6 +181,7 @@ impl Wait {
             Self::UnknownLearner { .. } => reasons::UNKNOWN_LEARNER,
             Self::Unreachable { .. } => reasons::MEMBER_UNREACHABLE,
             Self::DeletedDisk { .. } => reasons::DISK_DELETED,
+            Self::StorageClass => "WaitingForStorageClass",
             Self::Learner { .. } => "CopyingData",
             Self::Updated { .. } => "UpdateStopped",
             Self::Quorum { .. } | Self::OnlyMember { .. } => reasons::PROTECTING_QUORUM,
@@ -229,6 +232,7 @@ impl Wait {
             | Self::Updated { .. }
             | Self::Quorum { .. }
             | Self::OnlyMember { .. }
+            | Self::StorageClass
             | Self::NoQuorum { lost_cluster: None } => Class::Passing,
         }
     }
@@ -288,6 +292,7 @@ impl Wait {
             }
             Self::Updated { ordinal } => update_stopped(cluster, namespace, *ordinal),
             Self::Quorum { ordinal } => needed_for_quorum(cluster, *ordinal),
+            Self::StorageClass => old_class(),
             Self::OnlyMember { ordinal } => only_member(cluster, *ordinal),
             Self::PeerUrl { ordinal } => format!(
                 "the member on the disk of {cluster}-{ordinal} has another peer URL; set it back with `etcdctl member update`"
@@ -317,6 +322,14 @@ fn only_member(cluster: &str, ordinal: Ordinal) -> String {
     format!(
         "{REPLACE_MEMBER} waits, because {cluster}-{ordinal} is the only member; raise `replicas` first, so that another \
          member copies the data"
+    )
+}
+
+fn old_class() -> String {
+    format!(
+        "{REPLACE_MEMBER} waits, because the new PVC would still get the former StorageClass; the operator first recreates \
+         the StatefulSet, which needs a valid spec and the end of any rolling update; to replace the member now, set \
+         storage.storageClassName back"
     )
 }
 

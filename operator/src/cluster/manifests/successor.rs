@@ -6,8 +6,8 @@ use kube::api::ObjectMeta;
 use serde_json::json;
 
 use super::claims::generation_of_set;
-use crate::api::keys::{CLUSTER_UID_LABEL, PURPOSE};
-use crate::cluster::children::{Children, requested_bytes};
+use crate::api::keys::{CLUSTER_UID_LABEL, PURPOSE, PURPOSE_CLASS};
+use crate::cluster::children::{Children, class_of, requested_bytes};
 use crate::cluster::desired::Cluster;
 use crate::cluster::inventory::template_name;
 use crate::cluster::manifests;
@@ -19,7 +19,7 @@ fn purpose(cluster: &Cluster) -> String {
     if common.is_empty() { purpose } else { format!("{purpose} {}", hash(&json!(common))) }
 }
 
-/// Returns whether the next PVC would get an outdated size, owner or `commonMetadata`.
+/// Returns whether the next PVC would get an outdated size, class, owner or `commonMetadata`.
 pub(crate) fn is_outdated(cluster: &Cluster, children: &Children) -> bool {
     let Some((set, claim)) = children.set.as_ref().zip(children.claim_template()) else {
         return false;
@@ -27,7 +27,19 @@ pub(crate) fn is_outdated(cluster: &Cluster, children: &Children) -> bool {
     let is_matching = requested_bytes(claim) == Some(cluster.storage_bytes)
         && claim.labels().get(CLUSTER_UID_LABEL) == Some(&cluster.uid)
         && cluster.spec.common_metadata.patch(&claim.metadata).is_none();
-    !is_matching && set.annotations().get(PURPOSE) != Some(&purpose(cluster))
+    let is_stale = !is_matching && set.annotations().get(PURPOSE) != Some(&purpose(cluster));
+    is_stale || has_other_class(cluster, set)
+}
+
+/// Returns whether the next PVC would get another StorageClass than the spec names.
+///
+/// The class has a record of its own, because the operator of 0.7 would recreate a StatefulSet whose [`purpose`] has
+/// another form.
+pub(crate) fn has_other_class(cluster: &Cluster, set: &StatefulSet) -> bool {
+    let desired = cluster.spec.storage.storage_class_name.as_ref();
+    let mut templates = set.spec.volume_claim_templates.iter().flatten();
+    templates.any(|template| class_of(template) != desired)
+        && set.annotations().get(PURPOSE_CLASS) != Some(&json!(desired).to_string())
 }
 
 /// Returns the StatefulSet that replaces `old`. It differs only in its owner and its template for PVCs.
@@ -39,5 +51,9 @@ pub(crate) fn successor(cluster: &Cluster, old: &StatefulSet) -> StatefulSet {
     new.spec.volume_claim_templates =
         Some(vec![cluster.spec.common_metadata.added_to(&manifests::claim(cluster, &template))]);
     new.annotations_mut().insert(PURPOSE.to_owned(), purpose(cluster));
+    if has_other_class(cluster, old) {
+        let class = json!(cluster.spec.storage.storage_class_name).to_string();
+        new.annotations_mut().insert(PURPOSE_CLASS.to_owned(), class);
+    }
     new
 }

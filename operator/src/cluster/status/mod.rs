@@ -11,7 +11,7 @@
 //! | `Secure`, `RotatingCA` | the ports of the pods, a member's auth status, the Secrets | the same |
 //! | `SlowDisk`, `Copied` | each member's rating of its disk; the member list | polls of the members |
 //! | `Colocated` | the node of each pod; a list of all nodes that is at most ten minutes old | the watch of pods |
-//! | `SmallStorage` | the capacity in the status of each PVC | the watch of PVCs |
+//! | `SmallStorage`, `OldStorageClass` | the capacity and the class of each PVC | the watch of PVCs |
 //! | `Hibernated`, `OutOfMemory` | the pods and their last exits | the watch of pods |
 //! | `Stalled` | the validation, or the restore Job | the watch of clusters |
 //!
@@ -25,6 +25,7 @@ mod problems;
 pub(crate) mod remarks;
 mod routine;
 pub(crate) mod situation;
+mod storage;
 #[cfg(test)]
 pub(super) mod tests;
 mod ways_out;
@@ -153,6 +154,8 @@ fn remarks(Inputs { subject, seen, applied, .. }: &Inputs) -> Remarks {
         hint: applied.hint.clone(),
         out_of_memory: children.out_of_memory(),
         smallest_volume: children.smallest_volume(),
+        old_class: storage::old_class(cluster, children),
+        unbound_claims: storage::unbound_claims(cluster, children),
         slow_disk: seen.slow_disks.condition(cluster),
         overdue: seen.outages.overdue.clone(),
         claim_generation: children.generation(),

@@ -27,6 +27,10 @@ pub(crate) struct Remarks {
     pub(crate) slow_disk: Option<(&'static str, String)>,
     /// The bytes and the name of the smallest bound PVC.
     pub(crate) smallest_volume: Option<(u64, String)>,
+    /// The message of the condition `OldStorageClass`.
+    pub(crate) old_class: Option<String>,
+    /// The command that replaces the PVCs which can get no volume.
+    pub(crate) unbound_claims: Option<String>,
     pub(crate) overdue: BTreeMap<Ordinal, Overdue>,
     /// The generation of the PVCs, from which their names follow.
     pub(crate) claim_generation: Generation,
@@ -58,6 +62,7 @@ pub(crate) fn remarked(
     let remarks = [
         ("OutOfMemory", out_of_memory),
         ("SlowDisk", remarks.slow_disk.clone()),
+        ("OldStorageClass", remarks.old_class.clone().map(|members| ("ClassChanged", members))),
         ("SmallStorage", small_storage(cluster, remarks)),
     ];
     remarks.into_iter().filter_map(|(type_, remark)| {

@@ -17,7 +17,9 @@ use crate::cluster::state::Overdue;
 
 /// Returns the text that extends the message of a cluster which is not ready.
 pub(super) fn advice(situation: &Situation) -> Option<String> {
-    let parts = held_pods(situation).chain(for_plan(situation));
+    let parts = held_pods(situation)
+        .chain(situation.remarks.unbound_claims.clone())
+        .chain(for_plan(situation));
     parts.reduce(|earlier, next| format!("{earlier}; {next}"))
 }
 

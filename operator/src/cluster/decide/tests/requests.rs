@@ -2,13 +2,13 @@
 
 use k8s_openapi::jiff::Timestamp;
 
-use crate::cluster::decide::Circumstances;
 use crate::cluster::decide::members::plan;
 use crate::cluster::decide::step::{Plan, Step};
 use crate::cluster::decide::wait::Wait;
+use crate::cluster::decide::{Circumstances, may_recreate_set};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::tests::object;
-use crate::cluster::observed::{Id, Observed, Set};
+use crate::cluster::observed::{Disk, Id, Observed, Set};
 use crate::cluster::prepare::validate::{Limits, validate};
 use crate::cluster::status::tests::outdated;
 
@@ -38,4 +38,28 @@ fn only_member_is_replaced_after_a_scale_up() {
     assert!(wait.message(&cluster).contains("raise `replicas` first"));
     cluster.desired.replicas = 3;
     assert_eq!(next(&cluster), Plan::Do(Step::SetReplicas { replicas: 3 }));
+}
+
+#[test]
+fn only_a_requested_replacement_waits_for_the_new_class() {
+    let (cluster, mut observed) = replacing(3);
+    let next = |observed: &Observed, is_class_outdated| {
+        let circumstances = Circumstances { is_class_outdated, ..Circumstances::default() };
+        plan(&cluster.desired, observed, &circumstances, Timestamp::UNIX_EPOCH)
+    };
+    assert_eq!(next(&observed, false), Plan::Do(Step::RemoveMember { ordinal: 0, id: Id(0) }));
+    assert_eq!(next(&observed, true), Plan::Wait(Wait::StorageClass));
+
+    observed.reports.remove(&2);
+    observed.pods.get_mut(&2).unwrap().disk = Disk::Lost;
+    assert_eq!(next(&observed, true), Plan::Do(Step::RemoveMember { ordinal: 2, id: Id(2) }));
+}
+
+#[test]
+fn set_is_recreated_without_a_quorum_only_if_no_claim_was_bound() {
+    let (cluster, mut observed) = replacing(3);
+    observed.has_quorum = false;
+    let allowed = [false, true]
+        .map(|has_never_bound| may_recreate_set(&cluster.desired, &observed, has_never_bound));
+    assert_eq!(allowed, [false, true]);
 }
