@@ -159,7 +159,12 @@ class HistoryScenarios:
         commit = (TOP / "tests/releases/list.txt").read_text().split()[-1]
         self.install()
         with tempfile.TemporaryDirectory() as old, self.cluster("recorded") as name:
+            before = uids(name)
+            kubectl("rollout", "restart", f"statefulset/{name}")
+            rolled(name, before)
             changes_operator(name, lambda: helm("upgrade", *released_chart(commit, self.last_image, old)))
+            # The last release ignores this command, so the upgrade must not carry it out.
+            kubectl("rollout", "restart", f"statefulset/{name}")
             changes_operator(name, self.install)
             before = uids(name)
             annotate(name, "restart", "now")

@@ -4,9 +4,28 @@ import contextlib
 import json
 
 from accidents import follow_quoted
-from kube import NAMESPACE, apply, check, claims, cluster, conditions, get, kubectl, patch, ready, temporary, uids, until
+from kube import (
+    NAMESPACE,
+    apply,
+    check,
+    claims,
+    cluster,
+    conditions,
+    events,
+    get,
+    kubectl,
+    patch,
+    ready,
+    rolled,
+    temporary,
+    uids,
+    until,
+)
 from platforms import says
 from rollback import etcdctl
+
+COPY = "quorate.io/cluster-annotations"
+RESTARTED_AT = "kubectl.kubernetes.io/restartedAt"
 
 
 def evict(pod):
@@ -98,3 +117,20 @@ class RoutineScenarios:
                     ready(name)
             classes = {get("pvc", claim)["spec"]["storageClassName"] for claim in claims(name)}
             check(classes == {"fast"} and not listed(), f"the PVCs have {classes}")
+
+    def rollout_restart(self):
+        """`kubectl rollout restart` restarts each member once, the leader last, unless an older operator has ignored it."""
+        with self.cluster("rolled-out") as name:
+            before, leader = uids(name), ready(name)["leader"]
+            # This is the StatefulSet as the operator of 0.7 leaves it after such a command.
+            copy = json.loads(get("sts", name)["metadata"]["annotations"][COPY])
+            del copy[RESTARTED_AT]
+            template = {"metadata": {"annotations": {RESTARTED_AT: "2026-01-01T00:00:00Z"}}}
+            kubectl("patch", "sts", name, "-p", json.dumps({"metadata": {"annotations": {COPY: json.dumps(copy)}}, "spec": {"template": template}}))
+            until(30, "the time is noted", lambda: "2026-01-01" in get("sts", name)["metadata"]["annotations"][COPY])
+            check("quorate.io/restart" not in get("qc", name)["metadata"]["annotations"], "an old request restarts the members")
+
+            kubectl("rollout", "restart", f"statefulset/{name}")
+            rolled(name, before)
+            restarts = [note for reason, note in events(name) if reason == "RestartingMember"]
+            check(len(restarts) == 3 and restarts[-1].endswith(leader[-1]), f"{leader} led: {restarts}")

@@ -100,7 +100,7 @@ pub(crate) const CLUSTER_DOMAIN: &str = "quorate.io/cluster-domain";
 pub const IMPORT: &str = "quorate.io/import";
 /// On a cluster: the flags of the `kubectl quorate restore` that has created it, until that command has ended.
 pub(crate) const CREATED_BY_RESTORE: &str = "quorate.io/created-by-restore";
-/// On the StatefulSet: the annotations of the cluster that shape its pods, as JSON.
+/// On the StatefulSet: the annotations of the cluster that shape its pods, and the known times of `kubectl rollout restart`, as JSON.
 pub(crate) const COPY: &str = "quorate.io/cluster-annotations";
 /// On the StatefulSet: the last pod template that all members ran. During a rolling update, the operator puts this
 /// template back between restarts, so that a pod that is deleted by accident does not get untested settings.

@@ -54,6 +54,7 @@ EXPECTED: dict[str, Expected] = {
     "resume_successor": {"renamed": NONE},
     "rewritten_config_map": {"rewritten": NONE},
     "roll": {"rolled": NONE},
+    "rollout_restart": {"rolled-out": NONE},
     "rotate": {"rotated": NONE},
     "scale": {"scaled": NONE},
     "shrink_with_open_connections": {"shrunk": NONE},

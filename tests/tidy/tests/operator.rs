@@ -46,6 +46,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/decide/",
         "cluster/manifests",
         "cluster/manifests/",
+        "cluster/prepare/rollout",
         "cluster/prepare/validate",
         "cluster/quotas/rules",
         "cluster/secure/access",

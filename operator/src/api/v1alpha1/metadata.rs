@@ -66,7 +66,7 @@ pub(crate) struct CommonMetadata {
     /// Additional annotations. The same keys are ignored.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "annotations_schema")]
-    annotations: Entries,
+    pub(crate) annotations: Entries,
 }
 
 fn labels_schema(_: &mut SchemaGenerator) -> Schema {

@@ -27,6 +27,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use crate::api::keys;
 use crate::cluster::desired::{CONTAINER, DesiredMembers, Ports};
 use crate::cluster::observed::{Member, Observed, Set};
+use crate::cluster::prepare::rollout::RESTARTED_AT;
 use crate::values::number;
 
 /// The fewest members that keep their quorum while one of them restarts.
@@ -81,7 +82,10 @@ impl PeerTraits {
         let metadata = template.metadata.clone().unwrap_or_default();
         let labels = metadata.labels.unwrap_or_default();
         let of_user = |entries: BTreeMap<String, String>| {
-            entries.into_iter().filter(|(key, _)| !keys::is_own(key)).collect()
+            entries
+                .into_iter()
+                .filter(|(key, _)| !keys::is_own(key) && key != RESTARTED_AT)
+                .collect()
         };
         let pod = template.spec.as_ref();
         Self {

@@ -15,6 +15,7 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt as _};
 use serde_json::json;
 
+use super::rollout;
 use crate::api::keys::{CLUSTER_DOMAIN, COPY, DEFAULTS, IMAGE, RESTART, SWITCHES_ANNOTATION};
 use crate::api::v1alpha1::{
     ClusterSpec, ConfigSwitches, Defaults, Image, QuorateCluster, RecordedDefaults,
@@ -45,13 +46,19 @@ pub(crate) async fn keep(
 ) -> kube::Result<QuorateCluster> {
     let (name, namespace) = (object.name_any(), object.namespace().unwrap_or_default());
     let params = PatchParams { field_manager: Some(MANAGER.to_owned()), ..PatchParams::default() };
-    let missing = missing_records(&object, children, &context.member_image, has_fixed_user);
+    let mut missing = missing_records(&object, children, &context.member_image, has_fixed_user);
+    // The request counts as seen only after the cluster has it. After a crash in between, the same value changes nothing.
+    let request = rollout::new_request(&object.spec, children);
+    let request = request.filter(|time| object.annotations().get(RESTART) != Some(time));
+    missing.extend(request.map(|time| (RESTART.to_owned(), time)));
     if !missing.is_empty() {
         let metadata = json!({"uid": object.uid(), "resourceVersion": object.resource_version(), "annotations": missing});
         let api: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
         object = api.patch(&name, &params, &Patch::Merge(json!({"metadata": metadata}))).await?;
     }
-    let copy = json!(shaping(object.annotations().clone())).to_string();
+    let mut copy = shaping(object.annotations().clone());
+    copy.extend([rollout::seen_times(&object.spec, children)]);
+    let copy = json!(copy).to_string();
     if let Some(set) =
         children.set.as_mut().filter(|set| set.annotations().get(COPY) != Some(&copy))
     {

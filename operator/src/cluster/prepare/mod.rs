@@ -1,11 +1,12 @@
 //! Turns a stored cluster into the desired state. The two writes that must precede all other work happen here:
 //!
 //! - `defaults` records the operator's choices for a new cluster, such as its image, because the desired state
-//!   depends on them.
+//!   depends on them. The same write passes on a restart that `rollout` has found.
 //! - `adopt` takes over the objects of a deleted or copied cluster, because the other phases would not see them.
 
 pub(super) mod adopt;
 mod defaults;
+pub(super) mod rollout;
 pub(crate) mod validate;
 
 use kube::ResourceExt as _;
