@@ -2,10 +2,13 @@
 
 import contextlib
 import json
+import time
 
 from accidents import follow_quoted
+from backups import complete, scheduled
 from kube import (
     NAMESPACE,
+    annotate,
     apply,
     check,
     claims,
@@ -134,3 +137,22 @@ class RoutineScenarios:
             rolled(name, before)
             restarts = [note for reason, note in events(name) if reason == "RestartingMember"]
             check(len(restarts) == 3 and restarts[-1].endswith(leader[-1]), f"{leader} led: {restarts}")
+
+    def refused_step(self):
+        """A restart that a PodDisruptionBudget has refused for five minutes raises a Warning."""
+        spec = {"maxUnavailable": 0, "selector": {"matchLabels": {"quorate.io/cluster": "refused"}}}
+        with self.cluster("refused", 1) as name, temporary("policy/v1", "PodDisruptionBudget", name + "-freeze", spec=spec):
+            started = time.monotonic()
+            annotate(name, "restart", "now")
+            note = until(120, "the warning appears", lambda: dict(events(name)).get("StepRefused"))
+            print(f"    {note}")
+            check("PodDisruptionBudget" in note and time.monotonic() - started > 295, "the warning is early, or lacks the cause")
+
+    def quiet_first_backup(self):
+        """The first backup of a schedule with `immediate` makes its CronJob raise no warning."""
+        with self.cluster("prompt", 1) as name, scheduled(name, self.target(name), immediate=True):
+            records = lambda: get("qb", "", "-l", f"quorate.io/schedule={name}")["items"]
+            complete(until(60, "the first backup starts", records)[0]["metadata"]["name"])
+            selector = f"--field-selector=type=Warning,involvedObject.kind=CronJob,involvedObject.name={name}"
+            warnings = [event["message"] for event in get("events", "", selector)["items"]]
+            check(not warnings, f"the CronJob warns: {warnings}")

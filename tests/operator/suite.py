@@ -766,7 +766,7 @@ GROUPS = [
     ["rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes"],
     ["unmountable", "unmountable_majority", "unrecoverable", "service_settings"],
     ["passing_mount_failure", "recurring_mount_failure", "multi_attach", "foreign_finalizer", "replace_only_member"],
-    ["evict_crashing_member", "mistyped_size", "mistyped_class", "rollout_restart"],
+    ["refused_step", "evict_crashing_member", "mistyped_size", "mistyped_class", "rollout_restart", "quiet_first_backup"],
     ["lose_everything"],
     ["manual"],
     # These end the operator or nodes, so nothing else runs meanwhile.

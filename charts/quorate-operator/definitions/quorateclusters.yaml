@@ -4597,6 +4597,10 @@ spec:
                 description: Members that vote and serve clients.
                 format: int32
                 type: integer
+              refusedSince:
+                description: The time since which each attempt at `operation` has been refused.
+                format: date-time
+                type: string
               replicas:
                 default: 0
                 description: Members in the member list.

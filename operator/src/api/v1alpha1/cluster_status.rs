@@ -38,6 +38,9 @@ pub(crate) struct ClusterStatus {
     /// The latest step that could affect the quorum.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) operation: Option<Operation>,
+    /// The time since which each attempt at `operation` has been refused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) refused_since: Option<Time>,
     /// The backup that was completed last.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_backup: Option<LastBackup>,

@@ -215,8 +215,12 @@ pub(super) fn start_first(
     let JobTemplateSpec { metadata, spec } = desired.spec.job_template.clone();
     let ObjectMeta { labels, annotations, .. } = metadata.unwrap_or_default();
     let mut metadata = ObjectMeta { labels, annotations, ..owned_by(owner, &name) };
-    // On OpenShift, blocking needs a right to the finalizers of CronJobs.
-    metadata.owner_references.iter_mut().flatten().for_each(|it| it.block_owner_deletion = None);
+    for reference in metadata.owner_references.iter_mut().flatten() {
+        // On OpenShift, blocking needs a right to the finalizers of CronJobs.
+        reference.block_owner_deletion = None;
+        // A CronJob raises the warning `UnexpectedJob` for each Job that it controls, but has not created.
+        reference.controller = None;
+    }
     let refusal = draft.plan.attempt(Action::create(&Job { metadata, spec, status: None }));
     draft.health.warn(refusal.map(|it| format!("the first backup does not start: {it}")));
 }

@@ -273,6 +273,14 @@ pub(crate) fn operation(situation: &Situation) -> Option<Operation> {
     }
 }
 
+/// Returns since when the operator has repeated `operation` in vain. A wait in between begins the count again.
+pub(super) fn refused_since(situation: &Situation, operation: Option<&Operation>) -> Option<Time> {
+    let Situation { plan, old, now, .. } = situation;
+    let is_repeated = matches!(plan, Plan::Do(_) | Plan::Wait(Wait::OtherOperator));
+    let is_refused = operation.is_some_and(|operation| operation.error.is_some());
+    (is_repeated && is_refused).then(|| old.refused_since.clone().unwrap_or(Time(*now)))
+}
+
 fn count(members: usize) -> i32 {
     i32::try_from(members).unwrap_or(i32::MAX)
 }

@@ -135,6 +135,7 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
         phase: if is_restoring { Some("Restoring".to_owned()) } else { health.phase },
         // The ID must outlast a restore, because an empty PVC could form a new cluster while the status has none.
         cluster_id: health.cluster_id.or(inventory.recorded_id.map(|id| id.to_string())),
+        refused_since: health::refused_since(&situation, operation.as_ref()),
         operation,
         security: inputs.security.clone(),
         conditions,

@@ -108,24 +108,38 @@ pub(super) fn is_starting(situation: &Situation) -> bool {
     was_stopped && !cluster.desired.hibernated && !plan.is_held() && !has_problem
 }
 
-/// Returns whether the cluster grows or shrinks as planned: all voters work, and only a promoted pod may be unready.
+/// Returns whether the cluster grows, shrinks or replaces a working member as planned: all voters work, and only a
+/// promoted pod may be unready.
 pub(super) fn is_scaling(situation: &Situation) -> bool {
     let Situation { cluster, observed, plan, now, old, .. } = situation;
     let desired = cluster.desired.replicas;
     let is_resized = old.phase.as_deref() == Some(SCALING)
         || observed.set.as_ref().is_some_and(|set| set.replicas != desired)
         || observed.claims.range(desired..).next().is_some();
-    let replaces_member =
-        matches!(plan, Plan::Do(Step::RemoveMember { ordinal, .. }) if *ordinal < desired);
+    let is_planned = match plan {
+        Plan::Do(Step::RemoveMember { id, .. }) if cluster.desired.replace_member == Some(*id) => {
+            true
+        }
+        Plan::Do(Step::RemoveMember { ordinal, .. }) if *ordinal < desired => false,
+        _ => is_resized,
+    };
     let is_step_recent = old.operation.as_ref().is_some_and(|step| {
         step.error.is_none() && now.duration_since(step.since.0) < PROBE_TIME_MAX
     });
     let works = observed.has_quorum && observed.voters().all(|voter| observed.is_healthy(voter));
-    is_resized && works && !replaces_member && (is_step_recent || !awaits_probe(situation))
+    is_planned && works && (is_step_recent || !awaits_probe(situation))
 }
 
 /// Returns whether a lasting obstacle keeps a member from joining. A new cluster may still wait for new nodes.
 pub(super) fn is_stuck(situation: &Situation, is_new: bool) -> bool {
+    // In a replacement, the old pod exits until it is deleted, and Kubernetes refuses the new pod until the old PVC is gone.
+    let is_replacing = situation.cluster.desired.replace_member.is_some() && is_scaling(situation);
+    let is_step_recent = situation.old.operation.as_ref().is_some_and(|step| {
+        situation.now.duration_since(step.since.0) < SCHEDULING_TIME_MAX && step.error.is_none()
+    });
+    if is_replacing && is_step_recent {
+        return false;
+    }
     let patience = if is_new { RESTART_TIME_MAX } else { SCHEDULING_TIME_MAX };
     absent_joiners(situation).any(|pod| match pod {
         Some(pod) => {
@@ -155,7 +169,7 @@ pub(super) fn phase(situation: &Situation, is_ready: bool, is_available: bool) -
         _ if !is_available => "NoQuorum",
         Plan::Do(Step::AddLearner { .. } | Step::Promote { .. } | Step::SetReplicas { .. })
         | Plan::Wait(Wait::Learner { .. }) => SCALING,
-        Plan::Do(Step::RemoveMember { .. } | Step::DeleteClaim { .. })
+        Plan::Do(Step::RemoveMember { .. } | Step::DeleteClaim { .. } | Step::DeletePod { .. })
         | Plan::Wait(Wait::Disk { .. }) => "Repairing",
         Plan::Do(_) | Plan::Wait(Wait::Updated { .. } | Wait::Controller) => "Updating",
         Plan::Wait(wait) if wait.is_about_setup() && !wait.needs_help() => "Updating",

@@ -565,3 +565,54 @@ fn held_pod_names_its_finalizer_and_costs_no_claim() {
         );
     }
 }
+
+#[test]
+fn planned_replacement_is_never_degraded() {
+    let mut cluster = validate(&object(), Limits::default());
+    cluster.desired.replace_member = Some(Id(2));
+    cluster.desired.template = "old".to_owned();
+    let mut observed = outdated();
+    observed.set = Some(Set {
+        replicas: 3,
+        template: "old".to_owned(),
+        settled_template: None,
+        is_current: true,
+    });
+    let mut old: ClusterStatus = serde_json::from_value(json!({"phase": "Ready"})).unwrap();
+    let mut reconcile = |observed: &Observed, plan: Plan, second: i64| {
+        let situation = Situation {
+            cluster: &cluster,
+            observed,
+            plan: &plan,
+            failures: &[],
+            remarks: &Remarks {
+                obstacle: Some("the PVC is being deleted".to_owned()),
+                ..Remarks::default()
+            },
+            old: &old,
+            generation: None,
+            operator: "",
+            now: Timestamp::from_second(3600 + second).unwrap(),
+        };
+        old = health::describe(&situation);
+        (old.phase.clone().unwrap(), old.is("Degraded"))
+    };
+    let calm = ("Scaling".to_owned(), false);
+    assert_eq!(
+        reconcile(&observed, Plan::Do(Step::RemoveMember { ordinal: 2, id: Id(2) }), 0),
+        calm
+    );
+    observed.members.pop();
+    observed.reports.remove(&2);
+    observed.pods.get_mut(&2).unwrap().is_running = false;
+    assert_eq!(
+        reconcile(&observed, Plan::Do(Step::DeletePod { ordinal: 2, uid: String::new() }), 1),
+        calm
+    );
+    observed.pods.remove(&2);
+    assert_eq!(reconcile(&observed, Plan::Wait(Wait::Disk { ordinal: 2 }), 2), calm);
+    assert!(
+        reconcile(&observed, Plan::Wait(Wait::Disk { ordinal: 2 }), 60).1,
+        "a stuck replacement is hidden"
+    );
+}
