@@ -16,11 +16,13 @@ var (
 )
 
 // expectations is the table of the page. A key is a kind with its true conditions, or for users and quotas the reason.
+// A paused cluster without any of those conditions has the key "Paused".
 var expectations = map[string]expectation{
 	"QuorateCluster unreported":       progressing,
 	"QuorateCluster":                  progressing,
 	"QuorateCluster Ready":            healthy,
 	"QuorateCluster Hibernated":       healthy,
+	"QuorateCluster Paused":           degraded,
 	"QuorateCluster Degraded":         degraded,
 	"QuorateCluster Degraded Stalled": failed,
 

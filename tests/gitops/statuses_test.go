@@ -65,6 +65,9 @@ func (f fixture) state() string {
 			words = append(words, name)
 		}
 	}
+	if len(words) == 1 && f.reason() == "Paused" {
+		words = append(words, "Paused")
+	}
 	return strings.Join(words, " ")
 }
 

@@ -549,6 +549,8 @@ class Suite(
             until(20, "the pause is reported", lambda: get("qc", "paused")["status"]["phase"] == "Paused")
             time.sleep(5)
             check(len(pods("paused")) == 1, "a paused cluster was scaled")
+            # The health check for Argo CD relies on this reason.
+            reported("paused", "Paused")
             annotations = lambda: get("service", "paused")["metadata"].get("annotations", {})
             for value in ("here", None):
                 patch("paused", {"service": {"annotations": {"note": value}}})
