@@ -62,6 +62,7 @@ sys.dont_write_bytecode = True
 import pki  # noqa: E402
 import volumes  # noqa: E402
 from accidents import AccidentScenarios  # noqa: E402
+from advice import AdviceScenarios  # noqa: E402
 from alerts import AlertScenarios  # noqa: E402
 from backups import BackupScenarios, complete, scheduled, shows, start  # noqa: E402
 from cert_manager import CertManagerScenarios  # noqa: E402
@@ -87,6 +88,7 @@ from plugin import PluginScenarios  # noqa: E402
 from quotas import QuotaScenarios  # noqa: E402
 from restores import RestoreScenarios  # noqa: E402
 from rollback import RollbackScenarios  # noqa: E402
+from routine import RoutineScenarios  # noqa: E402
 from security import SecurityScenarios  # noqa: E402
 from slow_disks import SlowDiskScenarios  # noqa: E402
 from status import StatusScenarios  # noqa: E402
@@ -105,7 +107,7 @@ class Suite(
     EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
     ManualScenarios, RollbackScenarios, TakeoverScenarios, AccidentScenarios, AlertScenarios, HistoryScenarios,
-    LostJobScenarios,
+    LostJobScenarios, AdviceScenarios, RoutineScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -236,12 +238,6 @@ class Suite(
                 check(message in str(error), f"{error} does not name {message}")
             else:
                 raise Failure(f"a cluster with a wrong {message} was accepted")
-        try:
-            patch("demo", {"storage": {"storageClassName": "other"}})
-        except Failure as error:
-            check("storage class" in str(error), str(error))
-        else:
-            raise Failure("the storage class changed")
         patch("demo", {"storage": {"size": "1Mi"}})
         until(20, "the mistake is reported", lambda: conditions("demo")["Ready"]["reason"] == "SpecRefused")
         patch("demo", {"storage": {"size": "1Gi"}})
@@ -554,6 +550,8 @@ class Suite(
             until(20, "the pause is reported", lambda: get("qc", "paused")["status"]["phase"] == "Paused")
             time.sleep(5)
             check(len(pods("paused")) == 1, "a paused cluster was scaled")
+            # The health check for Argo CD relies on this reason.
+            reported("paused", "Paused")
             annotations = lambda: get("service", "paused")["metadata"].get("annotations", {})
             for value in ("here", None):
                 patch("paused", {"service": {"annotations": {"note": value}}})
@@ -766,11 +764,14 @@ GROUPS = [
     ["kamaji"],
     ["grow_first"],
     ["planned_work"],
+    ["shrink_with_open_connections", "change_class"],
     ["copy"],
     ["rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes"],
     ["unmountable", "unmountable_majority", "unrecoverable", "service_settings"],
     # The first four add a node each. Kubernetes slows its evictions down once most nodes are unreachable.
     ["stranded_backup", "stranded_restore", "restore_without_node", "evicted_jobs", "foreign_service", "awaited_node"],
+    ["passing_mount_failure", "recurring_mount_failure", "multi_attach", "foreign_finalizer", "replace_only_member"],
+    ["refused_step", "evict_crashing_member", "mistyped_size", "mistyped_class", "rollout_restart", "quiet_first_backup"],
     ["lose_everything"],
     ["manual"],
     # These end the operator or nodes, so nothing else runs meanwhile.
@@ -790,6 +791,7 @@ NEED_LAB = [
     "rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes",
     "unmountable", "unmountable_majority", "lose_zone", "colocated", "rewritten_config_map",
     "stranded_backup", "stranded_restore", "restore_without_node", "evicted_jobs",
+    "change_class", "mistyped_class", "mistyped_size", "recurring_mount_failure",
 ]
 # These start dozens of clusters, so they need optimized members, and run only if the command line names them.
 LARGE = ["idle", "fleet"]

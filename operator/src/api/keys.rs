@@ -69,6 +69,8 @@ pub const CLIENT_CERT_LABEL: &str = "quorate.io/client-cert";
 pub(crate) const SERVING_LABEL: &str = "quorate.io/serving";
 /// On a member's pod: the time at which its label `quorate.io/serving` became `false`.
 pub(crate) const LEFT_SERVICE_ANNOTATION: &str = "quorate.io/left-service";
+/// On a member's pod: the time at which the operator asked the member to move its clients away, before its removal.
+pub(crate) const MOVE_CLIENTS: &str = "quorate.io/move-clients";
 /// On Jobs and backups: the schedule that made them.
 pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
 /// On Jobs: the backup that they verify.
@@ -98,7 +100,7 @@ pub(crate) const CLUSTER_DOMAIN: &str = "quorate.io/cluster-domain";
 pub const IMPORT: &str = "quorate.io/import";
 /// On a cluster: the flags of the `kubectl quorate restore` that has created it, until that command has ended.
 pub(crate) const CREATED_BY_RESTORE: &str = "quorate.io/created-by-restore";
-/// On the StatefulSet: the annotations of the cluster that shape its pods, as JSON.
+/// On the StatefulSet: the annotations of the cluster that shape its pods, and the known times of `kubectl rollout restart`, as JSON.
 pub(crate) const COPY: &str = "quorate.io/cluster-annotations";
 /// On the StatefulSet: the last pod template that all members ran. During a rolling update, the operator puts this
 /// template back between restarts, so that a pod that is deleted by accident does not get untested settings.
@@ -106,10 +108,14 @@ pub const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
 /// On the StatefulSet: the PVC size, owner and `commonMetadata` for which the operator recreated it. Without this record,
 /// a webhook that rounds the size would make the operator recreate the StatefulSet again and again.
 pub(crate) const PURPOSE: &str = "quorate.io/recreated-for";
+/// On the StatefulSet: the `storageClassName` for which the operator last recreated it, as JSON.
+pub(crate) const PURPOSE_CLASS: &str = "quorate.io/recreated-for-class";
 /// On a member's pod: the version of the quota file. The change makes the kubelet update that file at once.
 pub(crate) const QUOTA_VERSION: &str = "quorate.io/quota-version";
 /// On a PVC: the member that stored its data there.
 pub const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
+/// On a PVC: the bytes to which the operator has last set its request. The operator lowers no other request.
+pub(crate) const REQUESTED_BYTES: &str = "quorate.io/requested-bytes";
 /// On a PVC: the image tag with which its member last answered.
 pub const TAG_ANNOTATION: &str = "quorate.io/image-tag";
 /// On a PVC: the settings such as `config.compactWhenFull` that its cluster has on, as JSON. A cluster that adopts the PVC
@@ -117,6 +123,8 @@ pub const TAG_ANNOTATION: &str = "quorate.io/image-tag";
 pub(crate) const SWITCHES_ANNOTATION: &str = "quorate.io/config-switches";
 /// On a PVC: the lost node that its pod needs, and the time of the loss.
 pub const LOST_NODE_ANNOTATION: &str = "quorate.io/lost-node";
+/// On a PVC: the first failure to attach or mount its volume since the last mount, as JSON.
+pub(crate) const VOLUME_FAILURE: &str = "quorate.io/volume-failure";
 /// `suspect` if the member has served from an old copy of this volume, and `own-writes` if it has accepted writes there.
 pub(crate) const ROLLED_BACK_ANNOTATION: &str = "quorate.io/rolled-back";
 /// On a PVC: the namespace in which its member last answered.

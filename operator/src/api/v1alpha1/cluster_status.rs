@@ -38,13 +38,16 @@ pub(crate) struct ClusterStatus {
     /// The latest step that could affect the quorum.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) operation: Option<Operation>,
+    /// The time since which each attempt at `operation` has been refused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) refused_since: Option<Time>,
     /// The backup that was completed last.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_backup: Option<LastBackup>,
     /// The state of TLS and auth.
     pub(crate) security: SecurityStatus,
-    /// `Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OutOfMemory`,
-    /// `SlowDisk`, `SmallStorage` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone.
+    /// `Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`,
+    /// `OutOfMemory`, `SlowDisk`, `SmallStorage` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone.
     /// `bootstrap.fromNewest` adds `Recoverable`.
     pub(crate) conditions: Vec<Condition>,
     #[serde(skip_serializing_if = "Option::is_none")]

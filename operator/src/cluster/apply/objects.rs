@@ -15,17 +15,18 @@ use tracing::instrument;
 use super::slow_disks::SlowDisks;
 use crate::api::keys::{
     ADOPTED_FROM, CLUSTER_UID_LABEL, FORMER_CLUSTER, LEFT_SERVICE_ANNOTATION, LOST_NODE_ANNOTATION,
-    MEMBER_ANNOTATION, NAMESPACE_ANNOTATION, REPLACE_MEMBER, ROLLED_BACK_ANNOTATION, SERVING_LABEL,
-    SWITCHES_ANNOTATION, TAG_ANNOTATION,
+    MEMBER_ANNOTATION, NAMESPACE_ANNOTATION, ROLLED_BACK_ANNOTATION, SERVING_LABEL,
+    SWITCHES_ANNOTATION, TAG_ANNOTATION, VOLUME_FAILURE,
 };
 use crate::api::v1alpha1::{ConfigSwitches, OnDelete, TlsMode};
-use crate::cluster::children::{Children, LostNode, ordinal_of, requested_bytes};
+use crate::cluster::children::{Children, LostNode, ordinal_of};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::tls::{certificate, network_policy};
 use crate::cluster::manifests::{narrowed_client_service, services_and_budget};
 use crate::cluster::observed::Ordinal;
 use crate::cluster::prepare::adopt::may_own;
 use crate::cluster::state::Observation;
+use crate::cluster::volume_failure::VolumeFailure;
 use crate::context::MANAGER;
 use crate::objects::{Find as _, belongs_to, delete_params, reason, to_apply};
 use crate::owners::is_left_by;
@@ -41,7 +42,9 @@ pub(crate) async fn apply(
 ) -> Vec<String> {
     let Observation { observed, slow_disks, .. } = seen;
     let mut failures = Vec::new();
-    let pods = observed.set.as_ref().map_or(cluster.desired.replicas, |set| set.replicas);
+    // While the StatefulSet is being recreated, each PVC may still have a pod.
+    let pods_without_set = cluster.desired.replicas.max(observed.disks());
+    let pods = observed.set.as_ref().map_or(pods_without_set, |set| set.replicas);
     let has_service = observed.cluster_id.is_some() && admits_clients;
     let has_full_service = has_service && !slow_disks.narrows_service;
     let mut desired =
@@ -102,43 +105,6 @@ async fn label_pods(
         }
     }
     Ok(())
-}
-
-/// Expands the PVCs that are smaller than `storage.size`.
-///
-/// If the API server refuses an expansion, the cluster is as healthy as before, so the function returns the refusal as
-/// a hint. Other errors go into `failures`.
-pub(crate) async fn expand(
-    client: &Client,
-    cluster: &Cluster,
-    children: &Children,
-    failures: &mut Vec<String>,
-) -> Option<String> {
-    let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &cluster.namespace);
-    let is_small = |claim: &&PersistentVolumeClaim| {
-        claim.labels().get(CLUSTER_UID_LABEL) == Some(&cluster.uid)
-            && requested_bytes(claim).is_some_and(|bytes| bytes < cluster.storage_bytes)
-    };
-    let mut refusal = None;
-    for claim in children.claims.iter().filter(is_small) {
-        let spec = json!({"resources": {"requests": {"storage": cluster.spec.storage.size}}});
-        let patch = Patch::Merge(json!({"metadata": {"uid": claim.uid()}, "spec": spec}));
-        if let Err(error) = claims.patch(&claim.name_any(), &PatchParams::default(), &patch).await {
-            if !matches!(&error, kube::Error::Api(status) if [403, 422].contains(&status.code)) {
-                failures.push(format!("PVC {}: {}", claim.name_any(), reason(&error)));
-                continue;
-            }
-            let Cluster { name, namespace, .. } = cluster;
-            let member = claim.annotations().get(MEMBER_ANNOTATION).map_or("ID", String::as_str);
-            refusal.get_or_insert(format!(
-                "{} is below storage.size and was not expanded ({}); to give its member a new PVC, run `kubectl -n \
-                 {namespace} annotate qc {name} --overwrite {REPLACE_MEMBER}={member}`",
-                claim.name_any(),
-                reason(&error)
-            ));
-        }
-    }
-    refusal
 }
 
 /// Applies an object, or deletes it if the manifest has neither `spec` nor `data`. With `adopts`, an object that an
@@ -256,6 +222,7 @@ fn annotations(
     let mut annotations = vec![
         (LOST_NODE_ANNOTATION, lost.map(LostNode::annotation)),
         (ROLLED_BACK_ANNOTATION, mark),
+        (VOLUME_FAILURE, seen.outages.volume_failures.get(&ordinal).map(VolumeFailure::annotation)),
     ];
     // Only a response from the member proves that its data is on this PVC, and that this image can read the data.
     if let Some(report) = observed.member(ordinal).and_then(|member| observed.report(member)) {

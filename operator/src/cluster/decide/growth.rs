@@ -9,7 +9,7 @@
 //! | alters labels, annotations or the ServiceAccount | a NetworkPolicy or a mesh may need them for peer traffic |
 //! | gives the next pod other TLS ports | a switch advances only while all pods respond |
 //! | has another image | a learner would install the state snapshot of another version |
-//! | has another PVC size | the StatefulSet gets that size only between rolls |
+//! | has another PVC size or class | the StatefulSet gets those only between rolls |
 //! | meets a full store, or a member that ran out of memory | the new settings may be the remedy |
 //!
 //! # Why this is safe
@@ -27,6 +27,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use crate::api::keys;
 use crate::cluster::desired::{CONTAINER, DesiredMembers, Ports};
 use crate::cluster::observed::{Member, Observed, Set};
+use crate::cluster::prepare::rollout::RESTARTED_AT;
 use crate::values::number;
 
 /// The fewest members that keep their quorum while one of them restarts.
@@ -81,7 +82,10 @@ impl PeerTraits {
         let metadata = template.metadata.clone().unwrap_or_default();
         let labels = metadata.labels.unwrap_or_default();
         let of_user = |entries: BTreeMap<String, String>| {
-            entries.into_iter().filter(|(key, _)| !keys::is_own(key)).collect()
+            entries
+                .into_iter()
+                .filter(|(key, _)| !keys::is_own(key) && key != RESTARTED_AT)
+                .collect()
         };
         let pod = template.spec.as_ref();
         Self {

@@ -11,7 +11,7 @@
 //! | `Secure`, `RotatingCA` | the ports of the pods, a member's auth status, the Secrets | the same |
 //! | `SlowDisk`, `Copied` | each member's rating of its disk; the member list | polls of the members |
 //! | `Colocated` | the node of each pod; a list of all nodes that is at most ten minutes old | the watch of pods |
-//! | `SmallStorage` | the capacity in the status of each PVC | the watch of PVCs |
+//! | `SmallStorage`, `OldStorageClass` | the capacity and the class of each PVC | the watch of PVCs |
 //! | `Hibernated`, `OutOfMemory` | the pods and their last exits | the watch of pods |
 //! | `Stalled` | the validation, or the restore Job | the watch of clusters |
 //!
@@ -25,6 +25,7 @@ mod problems;
 pub(crate) mod remarks;
 mod routine;
 pub(crate) mod situation;
+mod storage;
 #[cfg(test)]
 pub(super) mod tests;
 mod ways_out;
@@ -135,6 +136,7 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
         phase: if is_restoring { Some("Restoring".to_owned()) } else { health.phase },
         // The ID must outlast a restore, because an empty PVC could form a new cluster while the status has none.
         cluster_id: health.cluster_id.or(inventory.recorded_id.map(|id| id.to_string())),
+        refused_since: health::refused_since(&situation, operation.as_ref()),
         operation,
         security: inputs.security.clone(),
         conditions,
@@ -173,8 +175,10 @@ fn remarks(Inputs { subject, seen, applied, .. }: &Inputs) -> Remarks {
         hint: applied.hint.clone(),
         out_of_memory: children.out_of_memory(),
         smallest_volume: children.smallest_volume(),
+        old_class: storage::old_class(cluster, children),
+        unbound_claims: storage::unbound_claims(cluster, children),
         slow_disk: seen.slow_disks.condition(cluster),
-        overdue: seen.overdue.clone(),
+        overdue: seen.outages.overdue.clone(),
         claim_generation: children.generation(),
         is_named_member_unknown: seen.is_named_member_unknown,
     }
