@@ -1,4 +1,5 @@
-//! A continuous backup: snapshots, and every revision after them. `docs/archives.md` specifies the format.
+//! A continuous backup: snapshots, and every revision after them.
+//! `docs/contributing/archive-format.md` specifies the format.
 //!
 //! A *timeline* is one history of one cluster with one set of users. Its revisions lie in *chunks*. A *base* is a
 //! snapshot from which a restore can replay these chunks:

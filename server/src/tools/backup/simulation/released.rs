@@ -1,4 +1,5 @@
-//! Turns the objects of today's writers into the objects of a release, by the format in `docs/archives.md`.
+//! Turns the objects of today's writers into the objects of a release, by the format in
+//! `docs/contributing/archive-format.md`.
 
 use std::io::Read as _;
 

@@ -1,4 +1,5 @@
-//! Generates the history of a busy cluster, in the format that `docs/archives.md` specifies.
+//! Generates the history of a busy cluster, in the format that
+//! `docs/contributing/archive-format.md` specifies.
 //!
 //! Each revision is one put, and has its own chunk until a merge. The snapshot of each day comes from the binary:
 //! it restores the day before, and saves that member. So the binary checks all that this module writes.

@@ -1,4 +1,5 @@
-//! The names and the bytes of an archive's objects. `docs/archives.md` specifies them. Pure.
+//! The names and the bytes of an archive's objects. Pure.
+//! `docs/contributing/archive-format.md` specifies them.
 //!
 //! ```text
 //! names       the names of timelines, bases and chunks
