@@ -15,6 +15,13 @@
 //! diagram, a restore to a time during the outage cannot know whether to include revisions 8 and 9. So such a *late*
 //! revision ends the *span* of restorable times. A pause without revisions does not end it, however long it is, because
 //! the state was the same throughout.
+//!
+//! Two rare cases affect a restore by time, and never a restore by revision:
+//!
+//! - The clocks of two archivers differ. If the two archivers have recorded different revisions for
+//!   a time, that time is refused.
+//! - The clock jumps, or the cluster is restored, while the archiver is disconnected for less than
+//!   15 s. The archiver may not notice, so times around that moment can be wrong by up to 15 s.
 
 use std::collections::VecDeque;
 

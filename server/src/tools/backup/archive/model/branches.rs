@@ -1,4 +1,8 @@
 //! Turns a revision or a time into states. Either may name several, because a timeline can fork. Pure.
+//!
+//! A fork leaves the newest state in doubt, but a restore with `--to-revision` and `snapshot
+//! history` do not refuse. They take the branch that appears newer, and print an ID for the other
+//! branch, which a user can pass to `--timeline`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -39,6 +39,9 @@
 //! wrongly. But the covered copy outgrows that note with its next heartbeat, and the later notes of a running archiver
 //! leave a living copy out. So the doubt returns within seconds. Once one copy has stopped, the other copy's next save
 //! or connection covers it for good, and a restore then omits the writes of the stopped copy.
+//!
+//! A `save --archive` or a reconnect of an archiver declares its own copy the newest. So a restore
+//! in the few seconds until the other copy's next upload takes that copy, without a doubt.
 
 use std::collections::BTreeMap;
 
