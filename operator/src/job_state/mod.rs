@@ -29,6 +29,10 @@
 //! Kubernetes counts an evicted pod as a failure. A `podFailurePolicy` could exempt evictions, but Kubernetes then
 //! replaces no pod until that pod has terminated, so a lost node would stop the retry too. Our Jobs therefore have a high
 //! `backoffLimit`, and the operator [lowers it](giving_up) once the command itself has failed three times.
+//!
+//! While the operator is down, a failing Job therefore makes up to eleven attempts. The restore of
+//! `fromNewest` is the exception: it has one pod for each Job, and the operator starts the next Job
+//! after a minute.
 
 #[cfg(test)]
 mod tests;

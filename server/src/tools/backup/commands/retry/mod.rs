@@ -13,6 +13,28 @@
 //! | `verify`, `status`, `resume --dry-run` | Nothing, because they can run any number of times, also at once. |
 //!
 //! Outside a Job none of this applies, so a person who repeats a command learns that its name or directory is taken.
+//!
+//! # If the world changes between two attempts
+//!
+//! A restore has finished, and its pod is lost. The next attempt reads the backup again to compare
+//! it with its record, so that backup must still exist. An image before 0.7 writes no record, so
+//! its finished restore is always refused. If the target has changed meanwhile, the next attempt
+//! acts as follows:
+//!
+//! - An archive has grown that a user has named, or has chosen for `resume` before the finished
+//!   attempt began. The attempt accepts the finished restore, without the later changes.
+//! - `resume` has found the backup by itself, and a newer backup has appeared. The attempt fails,
+//!   because the restored data is no longer the newest.
+//! - Another cluster has started from the target. A `resume` fails, because the clients of that
+//!   cluster could see the revision go back. If it cannot read one of the records in
+//!   `quorate-restores`, it may assume such a start, and fail for the same reason.
+//!
+//! A backup Job has two such cases:
+//!
+//! - The cluster is restored between two attempts. The accepted snapshot still has the data from
+//!   before that restore, so its `QuorateBackup` shows the former cluster ID.
+//! - The pod is lost while it merges the archive's old chunks. The backup completes with a warning,
+//!   and the next backup does the merge.
 
 mod restore;
 mod save;
