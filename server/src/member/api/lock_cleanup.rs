@@ -17,6 +17,13 @@
 //!
 //! Call 2 finds the key as the oldest, just as if its client held the lock already. Only this member knows that call 1 has
 //! failed, so call 2 *inherits* its cleanup. If call 1 went to another member, the key stays until its lease ends.
+//!
+//! The key also stays until its lease ends in these cases:
+//!
+//! - The member crashes, or stays cut off from the cluster for more than about a minute.
+//! - The member stops while the call waits. It leaves the key on purpose, so that the client can
+//!   repeat the call on another member and keep its place in the queue.
+//! - The call succeeded just as the client gave up, so the response was lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

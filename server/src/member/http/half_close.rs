@@ -12,6 +12,12 @@
 //! The member then *holds* the write, and probes at once. A client that still reads acknowledges the probe, and a closed
 //! socket resets it. Either empties the socket's send queue. So the client is there if the queue is empty and one more probe
 //! succeeds, however long a round trip takes. Only then does the write go on.
+//!
+//! The probes miss a client that has left in these cases, so its write may still be applied:
+//!
+//! - The client half-closes, and gives up after it has acknowledged the probes.
+//! - A TCP proxy passes a close on as a half-close, and acknowledges the probes itself.
+//! - The client pipelines more requests than the socket holds, so its close waits behind them.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
