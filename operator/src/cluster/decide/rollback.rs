@@ -15,6 +15,9 @@
 //!
 //! A recovery removes each member that the survivor knows. If the survivor has missed the addition of a member, the
 //! check fails too, and a user must decide what happens to that member's PVC.
+//!
+//! While the copy runs, the operator reports `DiskRolledBack`. It takes that pod out of the client
+//! Service, and changes no membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -27,6 +27,15 @@
 //!
 //! The copy may also list B as a learner, and send B its own entries. So the peer connections withhold all messages from
 //! a peer that knows of other voters (`Handle::is_behind`). That peer soon asks for votes, which is the proof.
+//!
+//! # Limits
+//!
+//! While all peers are down or cut off, nothing can reveal the rollback. The same holds if the
+//! cluster has removed or replaced the member, because its peers then send it nothing.
+//!
+//! An earlier process on the same copy may have accepted writes. If the member cannot compare its
+//! keys with a peer's, for example because the peers have compacted that revision, it exits with
+//! "may have acknowledged writes on its own".
 
 use super::{Fatal, Replica};
 use crate::logic::consensus::{Message, MessageKind};
