@@ -7,6 +7,8 @@
 //! A report is a hint, on which no rule of safety depends. It is wrong if a proxy drops and refuses all connections of a
 //! healthy peer, which no member can tell from an exit. Each election restarts short leases, so such a proxy must not cause
 //! a series of them. If the same process returns after a report, its next losses are therefore left to the election timeout.
+//!
+//! The followers rely on that timeout for ten minutes after such a false alarm.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

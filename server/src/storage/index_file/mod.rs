@@ -17,6 +17,11 @@
 //! Numbers are little-endian, and checksums are CRC-32C. The writer writes and syncs `*.idx.part`, renames the
 //! file to its final name, and syncs the folder. So a crash never leaves an incomplete file under a final name.
 //! A complete increment keeps that suffix.
+//!
+//! A restore, or a member that receives a state snapshot, builds the key index while the data
+//! arrives, and saves it for the member's next start. If the index does not fit into a quarter of
+//! the free memory, that step is skipped. The next start is then slower, because the member must
+//! read the whole state store to build the index.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -8,6 +8,8 @@
 //! first piece through the other lane so goes on at its full speed.
 //!
 //! Each waiter stays in the fair queue too, and the lanes take nothing from that queue's share. So no waiter starves.
+//!
+//! A large request that arrives in the middle of a flood may still have to wait with it.
 
 use std::collections::BTreeMap;
 

@@ -16,6 +16,18 @@
 //!
 //! An *elastic* budget has a quarter of the process' memory for sure. Beyond that, it takes the memory that is really free,
 //! except for a reserve. So a member closes no connection that it has memory for. The budget follows a changed memory limit.
+//!
+//! # Sizes
+//!
+//! A response is small up to 64 KiB. That limit falls, to no less than 2 KiB, when thousands of
+//! open RPCs share a small budget. A backlog of many small events counts as a large response.
+//!
+//! A list takes a turn for each piece of about 256 KiB, so a list of any size works. A value that
+//! many gRPC watchers receive counts once, whereas the JSON gateway encodes a copy for each
+//! watcher.
+//!
+//! The budget does not count the buffers of the connections between members, which never wait for a
+//! turn either.
 
 mod closing;
 mod express;

@@ -11,6 +11,10 @@
 //!
 //! Only time in which bytes are ready for the client counts. The lag has an upper bound, so a client that resumes
 //! reading stops counting as stopped with its first step.
+//!
+//! An application that leaves a full window unread for 8 s counts as stopped, even if it reads that
+//! window in one go afterwards. A connection also counts as stopped if it reads its other streams,
+//! but leaves a large response unread for 9 to 22 s, depending on its size.
 
 /// The speed from which on a client keeps reading, in bytes per second.
 pub(super) const BYTES_PER_SECOND_MIN: u64 = 24 << 10;
