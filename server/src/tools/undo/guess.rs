@@ -8,6 +8,11 @@
 //! A backup knows nothing of the keys that were created after its end. So the latest deletion in the cluster's history
 //! that has taken one of the guessed keys is a second guess, and the command undoes both. A deletion of other keys may
 //! have been deliberate. It is the guess only if the backup offers none, and no compaction can hide the real mistake.
+//!
+//! If the cluster has deleted none of a snapshot's selected keys since, and the snapshot contains a
+//! deletion, the plan undoes that one. If a key of that deletion was created anew and deleted
+//! again, the plan also has that later deletion. A user leaves it out by choosing the first one
+//! with `--revision`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -4,6 +4,12 @@
 //! `--quorate-compact-when-full`, the leader then compacts the older half of the history. The running command is safe,
 //! because it has read everything before its first write. But a second command, for other keys of the same accident or
 //! to finish an interrupted run, would find nothing.
+//!
+//! After its warning, the command keeps repeating a write for up to two minutes if that write times
+//! out or the cluster is unavailable, because the user may be unable to repeat the command. If the
+//! compaction also takes the revisions of the undo itself, the final check of Kubernetes objects
+//! sees only whether the written objects still exist, and misses other objects that a controller
+//! has deleted.
 
 use quorate_proto::etcdserverpb::StatusRequest;
 use tokio::time::timeout_at;
