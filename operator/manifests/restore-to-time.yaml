@@ -6,7 +6,7 @@ metadata:
 spec:
   replicas: 3
   storage:
-    size: 1Gi                        # for a trial; the default quota of 2Gi can need 10Gi
+    size: 10Gi                       # enough for the default quota of 2Gi
   bootstrap:
     fromBackup:
       archive:

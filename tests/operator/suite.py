@@ -240,7 +240,7 @@ class Suite(
                 raise Failure(f"a cluster with a wrong {message} was accepted")
         patch("demo", {"storage": {"size": "1Mi"}})
         until(20, "the mistake is reported", lambda: conditions("demo")["Ready"]["reason"] == "SpecRefused")
-        patch("demo", {"storage": {"size": "1Gi"}})
+        patch("demo", {"storage": {"size": "10Gi"}})
         ready("demo", 30)
 
     def scale(self):
