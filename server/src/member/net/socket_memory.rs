@@ -16,8 +16,8 @@
 //! Closing a socket does not free its send queue: the kernel tries for minutes to deliver the rest. So a connection stays on
 //! its account until the client has the last response, and is reset if it must end earlier.
 //!
-//! The member resets it if the client reads nothing for a minute, or if the budget needs the
-//! memory.
+//! The member resets such a connection if the client reads nothing for a minute, or if the budget
+//! needs the memory.
 //!
 //! A client that is slow or has stopped reading holds up to about 300 KiB of responses while the
 //! member has enough memory, and otherwise about 32 KiB. A burst of new connections needs no extra
