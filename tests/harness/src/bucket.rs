@@ -21,6 +21,8 @@ pub struct Habits {
     pub unreadable: BTreeSet<String>,
     pub unwritable: BTreeSet<String>,
     pub undeletable: BTreeSet<String>,
+    /// The bucket fails this number of writes to each name, without effect, and with an error that no client retries.
+    pub failing_writes: BTreeMap<String, usize>,
     /// A policy denies each delete under this prefix. Unlike a lock, it also covers names without an object.
     pub protected_prefix: Option<String>,
     /// The next writes of whole objects succeed, but this many get a 502.
@@ -149,6 +151,10 @@ impl Bucket {
             completes_upload || (method == "PUT" && !query.contains_key("uploadId"));
         if completes_upload {
             objects.extend(habits.rivals.remove_entry(&name));
+        }
+        if writes_object && let Some(count @ 1..) = habits.failing_writes.get_mut(&name) {
+            *count -= 1;
+            return error(400, "RequestTimeout");
         }
         let mut response = String::new();
         match (method, query.get("partNumber").and_then(|number| number.parse().ok())) {

@@ -150,6 +150,35 @@ fn refusals_leave_no_snapshot_without_an_owner() -> Outcome {
 }
 
 #[test]
+fn save_sends_its_manifest_again_and_warns_if_that_fails() -> Outcome {
+    let site = Site::start()?;
+    site.bucket.habits.lock().failing_writes.insert("a.db.json".to_owned(), 1);
+    site.put_saved(&["a"])?;
+    assert_eq!(site.newest()?, "a.db");
+
+    // An equal save could still store the manifest, and report this snapshot as its own.
+    site.bucket.habits.lock().failing_writes.insert("b.db.json".to_owned(), 2);
+    assert_fails(&mut site.save("b.db"), &["RequestTimeout", "may stay without an owner"])?;
+    assert_eq!(site.names("b"), ["b.db"]);
+    Ok(())
+}
+
+/// Two saves of an idle cluster take the stored bytes for their own. One has stored the manifest, and succeeded.
+#[test]
+fn unreadable_manifest_is_no_reason_to_delete_a_snapshot() -> Outcome {
+    let site = Site::start()?;
+    site.put_saved(&["a"])?;
+    let before = site.bucket.objects.lock().clone();
+    let twin = site.bucket.objects.lock().remove_entry("a.db");
+    site.bucket.habits.lock().rivals.extend(twin);
+    site.bucket.habits.lock().unwritable.insert("a.db.json".to_owned());
+    site.bucket.habits.lock().unreadable.insert("a.db.json".to_owned());
+    assert_fails(&mut site.save("a.db"), &["AccessDenied"])?;
+    assert!(*site.bucket.objects.lock() == before);
+    Ok(())
+}
+
+#[test]
 fn missing_snapshot_is_a_doubt_if_newest() -> Outcome {
     let mut site = Site::start()?;
     site.put_saved(&["a", "b", "c"])?;

@@ -61,7 +61,7 @@ pub(super) async fn run(
     let Marks { may_be_stale, is_lossy } = marks;
     let manifest = Manifest { summary, may_be_stale, is_lossy, provenance: Provenance::default() };
     target
-        .store(draft.finish()?, &manifest, Retries::None, &mut Progress::callback("Uploaded"))
+        .store(draft.finish()?, &manifest, Retries::Unrecorded, &mut Progress::callback("Uploaded"))
         .await?;
     if let Location::File(path) = &target {
         mark(&Terminal, path, &manifest, &mut Report::default());

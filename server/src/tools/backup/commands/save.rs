@@ -274,8 +274,7 @@ impl Save<'_> {
         let pending = base.as_ref().and_then(|base| base.as_ref().ok());
         let retries = match &mut self.attempt {
             Some(attempt) => attempt.record(part.path(), &manifest, pending).await,
-            None if self.request.accepts_linked => Retries::Unrecorded,
-            None => Retries::None,
+            None => Retries::Unrecorded,
         };
         place.store(part, &manifest, retries, &mut *self.host.progress("Uploaded")).await?;
         let staleness = origin.map_or(Some(STOPPED_WARNING.to_owned()), |origin| origin.staleness);

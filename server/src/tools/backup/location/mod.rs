@@ -13,6 +13,8 @@ mod folder;
 mod manifest;
 #[cfg(feature = "object-storage")]
 mod object;
+#[cfg(any(feature = "object-storage", feature = "simulation"))]
+pub(crate) mod upload;
 #[cfg(feature = "object-storage")]
 mod variables;
 
@@ -44,39 +46,13 @@ pub(crate) enum Location {
     Memory(MemoryPlace),
 }
 
-/// The other attempts of the Job that stores a snapshot.
-#[derive(Clone, Copy, Debug)]
+/// Whether the retry of a Job could complete a snapshot that a save leaves without its manifest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Retries {
-    /// No other command would accept the snapshot once it is stored.
-    None,
-    /// The save is an attempt of a Job, but has stored no record.
+    /// The save is no attempt of a backup Job, or could not store its record.
     Unrecorded,
     /// The save has stored a record, from which a retry completes the manifest.
     Recorded,
-}
-
-#[cfg_attr(not(any(feature = "object-storage", feature = "simulation")), allow(dead_code))]
-impl Retries {
-    /// Returns whether another attempt may report a snapshot as saved, although this save has failed at its manifest.
-    ///
-    /// That attempt does not need this save's record. The manifest may be stored, and only its response lost. Or the
-    /// cluster is idle, so that the other attempt has downloaded the same bytes, and has a record of its own. It may have
-    /// reported its success long before this save wakes up. But no attempt succeeds without a manifest, so none can if
-    /// the store `forbids_manifest`.
-    ///
-    /// Even without retries, two saves may upload equal bytes at once, and each may take the stored snapshot for its own.
-    /// If the store `has_manifest` for these bytes, the other save has succeeded.
-    pub(crate) async fn may_accept(
-        self,
-        forbids_manifest: impl Future<Output = bool>,
-        has_manifest: impl Future<Output = bool>,
-    ) -> bool {
-        match self {
-            Self::None => has_manifest.await,
-            Self::Unrecorded => !forbids_manifest.await,
-            Self::Recorded => true,
-        }
-    }
 }
 
 /// Facts about a snapshot.
@@ -215,8 +191,7 @@ impl Location {
 
     /// Gives a complete snapshot its final name. Only an object gets the manifest; see [`Manifest::put_beside`].
     ///
-    /// If the manifest of an owner cannot be stored, the snapshot is deleted again, unless another attempt of the Job
-    /// [may accept it](Retries::may_accept).
+    /// The module `upload` tells what becomes of an object whose manifest cannot be stored.
     pub(crate) async fn store(
         &self,
         part: LocalFile,

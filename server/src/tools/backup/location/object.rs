@@ -37,10 +37,10 @@ use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 
 use super::client::Connector;
+use super::upload::{FailedManifest, ManifestRead, SnapshotObject, is_uploaded};
 use super::variables::{self, AZURE, GCS, Provider, S3};
 use super::{LocationError, Manifest, Progress, Retries, StoreRefusal, manifest};
 use crate::telemetry::root_cause;
-use crate::tools::backup::hex;
 
 const PART_BYTES_MIN: u64 = 8 << 20;
 /// The limit of S3 for one upload.
@@ -276,15 +276,10 @@ impl Object {
             if let Some(claim) = claim {
                 self.put_manifest(&text, claim).await.map_err(name_taken)?;
             }
-            if let Err(cause) = upload.complete().await {
-                let is_stored = self.holds(&self.path, fs::metadata(file)?.len(), digest).await;
-                // The stored bytes may be this save's own, after a lost response. But another save of the same state
-                // has the same bytes. If its manifest exists, that save has won, and this one must not replace the
-                // manifest.
-                let is_own = is_stored && (is_claimed || !self.has_manifest_of(digest).await);
-                if !is_own {
-                    return Err(name_taken(cause));
-                }
+            if let Err(cause) = upload.complete().await
+                && !is_uploaded(self, fs::metadata(file)?.len(), digest, is_claimed).await
+            {
+                return Err(name_taken(cause));
             }
             Ok((!is_claimed).then(|| (text, digest.to_vec())))
         };
@@ -300,15 +295,10 @@ impl Object {
                 return Err(signal);
             }
         };
-        if let Err(cause) = &written
-            && manifest.provenance.owner.is_some()
-            && !retries
-                .may_accept(self.forbids_manifest(cause), self.has_manifest_of(&digest))
-                .await
-        {
-            self.withdraw().await;
-        }
-        Ok(written?)
+        let Err(cause) = written else { return Ok(()) };
+        let is_denied = refusal(&cause) == Some(StoreRefusal::Denied);
+        let failed = FailedManifest { manifest, text: &text, sha256: &digest, is_denied, retries };
+        if failed.recover(self).await { Ok(()) } else { Err(cause.into()) }
     }
 
     async fn put_manifest(&self, text: &str, mode: PutMode) -> object_store::Result<()> {
@@ -334,29 +324,6 @@ impl Object {
         }
     }
 
-    /// Returns whether the failure of a write shows that the credentials may store no manifest. A write-once bucket
-    /// gives the same response if another attempt has stored the manifest first.
-    async fn forbids_manifest(&self, cause: &object_store::Error) -> bool {
-        refusal(cause) == Some(StoreRefusal::Denied)
-            && self.store.head(&self.manifest_path()).await.is_err_and(|error| {
-                // A policy that forbids the write usually forbids this read too.
-                matches!(
-                    error,
-                    object_store::Error::NotFound { .. }
-                        | object_store::Error::PermissionDenied { .. }
-                )
-            })
-    }
-
-    /// Deletes a snapshot whose manifest could not be written. A snapshot without an owner would stop each automatic
-    /// start, and a retry of the save would find its name taken.
-    async fn withdraw(&self) {
-        let deleted = tokio::time::timeout(ABORT_TIMEOUT, self.store.delete(&self.path)).await;
-        if !matches!(deleted, Ok(Ok(()))) {
-            warn("the snapshot stays without an owner; remove it with `quorate snapshot delete`");
-        }
-    }
-
     /// Returns whether a download proves that an object has this content. An ETag is no digest in an encrypted bucket.
     async fn holds(&self, path: &ObjectPath, size_bytes: u64, sha256: &[u8]) -> bool {
         let compare = async {
@@ -371,17 +338,6 @@ impl Object {
             Ok::<_, object_store::Error>(found.finish().as_ref() == sha256)
         };
         compare.await.unwrap_or(false)
-    }
-
-    async fn has_manifest_of(&self, sha256: &[u8]) -> bool {
-        let path = self.manifest_path();
-        let stored = self.store.get(&path).await.ok();
-        let Some(stored) = stored.filter(|it| it.meta.size <= manifest::MANIFEST_BYTES_MAX) else {
-            return false;
-        };
-        let bytes = stored.bytes().await.unwrap_or_default();
-        serde_json::from_slice::<serde_json::Value>(&bytes)
-            .is_ok_and(|it| it["sha256"] == hex(sha256))
     }
 
     pub(super) async fn download(
@@ -442,6 +398,36 @@ impl Object {
         } else {
             format!("{cause}{fallback}")
         }
+    }
+}
+
+impl SnapshotObject for Object {
+    async fn holds_snapshot(&self, size_bytes: u64, sha256: &[u8]) -> bool {
+        self.holds(&self.path, size_bytes, sha256).await
+    }
+
+    async fn read_manifest(&self) -> ManifestRead {
+        match existing(self.store.get(&self.manifest_path()).await) {
+            Ok(Some(stored)) if stored.meta.size <= manifest::MANIFEST_BYTES_MAX => {
+                stored.bytes().await.map_or(ManifestRead::Unknown, ManifestRead::Found)
+            }
+            Ok(None) => ManifestRead::Missing,
+            Ok(Some(_)) | Err(_) => ManifestRead::Unknown,
+        }
+    }
+
+    async fn resend_manifest(&self, text: &str) -> bool {
+        let write = self.put_manifest(text, PutMode::Overwrite);
+        matches!(tokio::time::timeout(ABORT_TIMEOUT, write).await, Ok(Ok(())))
+    }
+
+    async fn delete_snapshot(&self) -> bool {
+        let delete = self.store.delete(&self.path);
+        matches!(tokio::time::timeout(ABORT_TIMEOUT, delete).await, Ok(Ok(())))
+    }
+
+    fn warn(&self, text: &str) {
+        warn(text);
     }
 }
 

@@ -11,7 +11,9 @@ use std::task::Poll;
 use bytes::Bytes;
 
 use super::released::Release;
-use crate::tools::backup::hex;
+use crate::tools::backup::location::upload::{
+    FailedManifest, ManifestRead, SnapshotObject, is_uploaded,
+};
 use crate::tools::backup::location::{
     Entries, FileEntry, Folder, LocalFile, Location, LocationError, Manifest, Progress, Retries,
     StoreRefusal, digest_of,
@@ -23,6 +25,7 @@ const NAMES_PER_PAGE: usize = 16;
 /// The target, as seen from its archive, and the name of that archive.
 pub(super) const TARGET: &str = "../";
 pub(super) const ARCHIVE: &str = "archive";
+const OVERWRITE_REFUSED: &str = "the bucket refuses overwrites";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Condition {
@@ -270,7 +273,7 @@ impl Memory {
             return Err(LocationError::Exists(name.clone()));
         }
         if exists && self.store.is_write_once {
-            return Err(refused(name, "the bucket refuses overwrites"));
+            return Err(refused(name, OVERWRITE_REFUSED));
         }
         let bytes = match self.store.release.get() {
             Some(release) => release.convert(name, bytes),
@@ -353,32 +356,24 @@ impl MemoryPlace {
             return Err(LocationError::Exists(self.to_string()));
         }
         let bytes = Bytes::from(std::fs::read(file).expect(HELD));
-        let digest = digest_of(file).expect(HELD);
-        if let Err(error) = target.put_if(name, bytes.clone(), false).await {
-            // The response may have been lost. But if a manifest has these bytes, another save has won.
-            let is_stored = self.read(name).await == Some(bytes);
-            if !is_stored || self.has_manifest_of(&digest).await {
-                return Err(error);
-            }
+        let size_bytes = bytes.len() as u64;
+        let sha256 = &digest_of(file).expect(HELD);
+        if let Err(error) = target.put_if(name, bytes, false).await
+            && !is_uploaded(self, size_bytes, sha256, false).await
+        {
+            return Err(error);
         }
-        let text = manifest.encode(file, &digest).expect(HELD);
-        let written =
-            put_once(&Folder::in_memory(target.clone()), &manifest_of(name), text.into()).await;
-        // This store has no policy that forbids manifests.
-        let has_failed = written.is_err() && manifest.provenance.owner.is_some();
-        if has_failed && !retries.may_accept(async { false }, self.has_manifest_of(&digest)).await {
-            let _ = target.delete(vec![name.clone()]).await;
-        }
-        written
+        let text = &manifest.encode(file, sha256).expect(HELD);
+        let Err(error) = self.put_manifest(text).await else { return Ok(()) };
+        let is_denied =
+            matches!(&error, LocationError::Object { reason, .. } if reason == OVERWRITE_REFUSED);
+        let failed = FailedManifest { manifest, text, sha256, is_denied, retries };
+        if failed.recover(self).await { Ok(()) } else { Err(error) }
     }
 
-    async fn read(&self, name: &str) -> Option<Bytes> {
-        self.target.get(name, 0, u32::MAX.into()).await.ok().flatten()
-    }
-
-    async fn has_manifest_of(&self, digest: &[u8]) -> bool {
-        let manifest = self.read(&manifest_of(&self.name)).await.unwrap_or_default();
-        String::from_utf8_lossy(&manifest).contains(&hex(digest))
+    async fn put_manifest(&self, text: &str) -> Result<(), LocationError> {
+        let folder = Folder::in_memory(self.target.clone());
+        put_once(&folder, &manifest_of(&self.name), text.to_owned().into()).await
     }
 
     pub(crate) async fn delete(&self) -> Result<(), LocationError> {
@@ -389,6 +384,31 @@ impl MemoryPlace {
     pub(crate) async fn fetch(&self) -> Result<LocalFile, LocationError> {
         self.target.fetch(&self.name, &mut |_, _| {}).await
     }
+}
+
+impl SnapshotObject for MemoryPlace {
+    async fn holds_snapshot(&self, _: u64, sha256: &[u8]) -> bool {
+        let has_digest = |file: LocalFile| digest_of(file.path()).is_ok_and(|own| own == sha256);
+        self.fetch().await.is_ok_and(has_digest)
+    }
+
+    async fn read_manifest(&self) -> ManifestRead {
+        match self.target.get(&manifest_of(&self.name), 0, u32::MAX.into()).await {
+            Ok(Some(bytes)) => ManifestRead::Found(bytes),
+            Ok(None) => ManifestRead::Missing,
+            Err(_) => ManifestRead::Unknown,
+        }
+    }
+
+    async fn resend_manifest(&self, text: &str) -> bool {
+        self.put_manifest(text).await.is_ok()
+    }
+
+    async fn delete_snapshot(&self) -> bool {
+        self.target.delete(vec![self.name.clone()]).await.is_ok()
+    }
+
+    fn warn(&self, _: &str) {}
 }
 
 impl fmt::Display for MemoryPlace {

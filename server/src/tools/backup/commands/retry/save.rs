@@ -25,7 +25,7 @@
 //! - **The retry claims nothing new.** It stores only what the earlier attempt was about to store, so the target looks as
 //!   if that attempt had been slow. In particular, the order note covers only what was listed before the snapshot began.
 //! - **No snapshot is replaced or deleted.** Without a proof, the save fails because the name is taken. An attempt
-//!   leaves its snapshot in place even if the manifest fails, because [a retry may accept it](Retries::may_accept).
+//!   leaves its snapshot in place even if the manifest fails, because a retry may accept it.
 
 use std::io;
 use std::path::Path;
