@@ -179,6 +179,28 @@ fn start_member(it: &Fixture) -> Result<Server> {
     Ok(member)
 }
 
+#[test]
+fn restore_reads_its_configuration_once() -> Outcome {
+    let it = cluster()?;
+    run(&it, &save_line(&it, "@target/1.db"))?;
+    // The signal comes after the open, so the command still reads the replaced file.
+    let configure = |data_dir: &str| {
+        fs::write(it.path("next.yaml"), format!("data-dir: {}", it.path(data_dir).display()))?;
+        fs::rename(it.path("next.yaml"), it.path("member.yaml"))
+    };
+    for command in ["restore @target/1.db", "resume @target"] {
+        remove(&it, "volume")?;
+        configure("volume/data")?;
+        let line = format!("{command} --config-file=@member.yaml");
+        let pod = Pod::paused(&it, &line, Moment::Opens("member.yaml"))?;
+        configure("volume/other")?;
+        pod.signal(Signal::CONT)?;
+        pod.success()?;
+        assert!(it.path("volume/data/member").exists() && !it.path("volume/other").exists());
+    }
+    Ok(())
+}
+
 /// The moments at which a restore has not yet completed its member.
 const UNFINISHED: [(&str, Moment<'_>); 2] = [
     ("TERM", Moment::Names("volume/data/creating.part")),

@@ -160,10 +160,11 @@ pub(super) async fn run(
     report: &mut Report,
 ) -> Result<(), CommandError> {
     let Invocation { place, args, keyring, job } = *invocation;
+    let mut config = config_of_stopped_member(args)?;
     // A snapshot without a digest cannot be compared with the snapshot of an earlier attempt.
     let checks_digest = !args.get_flag(SKIP_HASH_CHECK);
     let attempt = match job.signs.is_job() && checks_digest {
-        true => begin_attempt(args, typed_choice(args), false).await?,
+        true => begin_attempt(&config, typed_choice(args), false).await?,
         false => RestoreAttempt::default(),
     };
 
@@ -175,7 +176,6 @@ pub(super) async fn run(
         true => Some(archive_at(place, keyring)?),
         false => Archive::find(place, keyring.clone()).await,
     };
-    let mut config = config_of_stopped_member(args)?;
     // An age must mean one time throughout. The archive refuses an invalid text, and names the times that it has.
     let fixed = |text: &String| config::time_ms(text).map_or_else(|_| text.clone(), time_text);
     let time = args.get_one(TO_TIME).map(fixed);
@@ -214,11 +214,11 @@ pub(super) async fn resume(
             .map(drop);
     }
     let chosen = args.get_one::<String>(CHOOSE).map(String::as_str);
+    let config = config_of_stopped_member(args)?;
     let attempt = match job.signs.is_job() {
-        true => begin_attempt(args, vec!["resume".to_owned()], chosen.is_some()).await?,
+        true => begin_attempt(&config, vec!["resume".to_owned()], chosen.is_some()).await?,
         false => RestoreAttempt::default(),
     };
-    let config = config_of_stopped_member(args)?;
     let request = ResumeRequest {
         backups: backups(invocation)?,
         chosen,
@@ -257,11 +257,10 @@ fn backups<'a>(
 
 /// Waits for an earlier attempt of the Job. The other parameters are those of [`RestoreJob`].
 async fn begin_attempt(
-    args: &ArgMatches,
+    config: &Config,
     choice: Vec<String>,
     is_chosen: bool,
 ) -> Result<RestoreAttempt, CommandError> {
-    let config = config_of_stopped_member(args)?;
     let job = RestoreJob {
         data_dir: &config.member.data_dir,
         wal_dir: config.member.wal_dir.as_deref(),
