@@ -79,9 +79,7 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
                 .args(follow::args())
                 .args(connection_args()),
         )
-        .subcommand(
-save::delete_command(),
-        )
+        .subcommand(save::delete_command())
         .subcommand(
             Command::new("history")
                 .about("Lists the revisions of an archive, with their times, puts and deletes")

@@ -52,11 +52,11 @@ pub(super) fn command() -> Command {
 
 pub(super) fn delete_command() -> Command {
     Command::new("delete")
-                .about("Deletes a snapshot in an object store, or a file")
-                .after_help("Example:\n  quorate snapshot delete s3://bucket/saved/monday.db --archive s3://bucket/archive")
-                .arg(place("A file, or a URL like s3://bucket/name"))
-                .arg(archive::flag("Also delete the history that expires with the snapshot"))
-                .arg(result_flag("Also write any warning to this file, as JSON"))
+        .about("Deletes a snapshot in an object store, or a file")
+        .after_help("Example:\n  quorate snapshot delete s3://bucket/saved/monday.db --archive s3://bucket/archive")
+        .arg(place("A file, or a URL like s3://bucket/name"))
+        .arg(archive::flag("Also delete the history that expires with the snapshot"))
+        .arg(result_flag("Also write any warning to this file, as JSON"))
 }
 
 fn result_flag(help: &'static str) -> Arg {
