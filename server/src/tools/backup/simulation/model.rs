@@ -322,7 +322,9 @@ impl<'a> Model<'a> {
             let tick = manifest.tick;
             // The manifest of release 0.2 has no time, but its save has only one attempt.
             let described = downloads.iter().find(|download| download.is_described_by(manifest));
-            let content = Rc::clone(&described.unwrap_or(&downloads[0]).file);
+            let released = downloads.first().filter(|download| download.file.reading.is_released);
+            let download = described.or(released).expect("a manifest describes a download");
+            let content = Rc::clone(&download.file);
             Some(Object {
                 content,
                 is_intact: is_intact(file),

@@ -20,11 +20,12 @@ use super::Violation;
 use super::disk::Disk;
 use super::invariants::Checked;
 use super::process::{Shared, poll};
-use super::store::{Memory, pause};
+use super::store::{ARCHIVE, Memory, Requests, pause};
 use crate::storage::fs::SharedFs;
-use crate::tools::backup::archive;
+use crate::tools::backup::archive::{self, Archive};
 use crate::tools::backup::commands::Host;
 use crate::tools::backup::commands::error::{CommandError, SnapshotError};
+use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::{Location, Progress};
 
 /// An eviction comes within one of these numbers of steps. A command takes from ten to a few hundred.
@@ -40,6 +41,8 @@ const PARTITION_FAILURE_PERCENT: u32 = 30;
 /// The process of one command.
 pub(super) struct Pod {
     pub(super) target: Location,
+    /// The requests to `target` and to its archive.
+    pub(super) requests: Rc<Requests>,
     pub(super) disk: Disk,
     /// The position of the journal at which the command began.
     pub(super) began_tick: usize,
@@ -51,13 +54,28 @@ pub(super) struct Pod {
 
 impl Pod {
     pub(super) fn new(shared: &Shared, disk: Disk, random: u32) -> Self {
-        let target = Memory::new(&shared.store, false).target();
-        Self { target, disk, began_tick: shared.store.tick(), random, now: Instant::now().into() }
+        Self::with_access(Memory::new(&shared.store, false), shared, disk, random)
     }
 
     /// Returns the process of a check. Its requests neither fail nor yield.
     pub(super) fn reliable(shared: &Shared, disk: Disk) -> Self {
-        Self { target: Memory::new(&shared.store, true).target(), ..Self::new(shared, disk, 0) }
+        Self::with_access(Memory::new(&shared.store, true), shared, disk, 0)
+    }
+
+    fn with_access(memory: Memory, shared: &Shared, disk: Disk, random: u32) -> Self {
+        Self {
+            requests: Rc::clone(&memory.requests),
+            target: memory.target(),
+            disk,
+            began_tick: shared.store.tick(),
+            random,
+            now: Instant::now().into(),
+        }
+    }
+
+    /// Returns the archive in the target. Its requests fail like the other requests of this process.
+    pub(super) fn archive(&self, keyring: &Keyring) -> Archive {
+        Archive::at(&self.target.join(ARCHIVE), keyring.clone()).expect("this sends no request")
     }
 }
 
@@ -265,8 +283,7 @@ impl Attempts {
         if let Some(Eviction::Partition { .. }) = eviction {
             memory.failure_percent = PARTITION_FAILURE_PERCENT;
         }
-        let pod =
-            Rc::new(Pod { target: memory.target(), ..Pod::new(shared, disk, self.rng.u32(1..)) });
+        let pod = Rc::new(Pod::with_access(memory, shared, disk, self.rng.u32(1..)));
         let own = Rc::clone(&pod);
         let task = Box::pin(async move { job.attempt(&own).await });
         Attempt { number, pod, task, eviction, steps: 0, frozen_until: 0, has_overlapped: false }

@@ -105,7 +105,9 @@ impl SaveJob {
 
     /// Returns a member's snapshot, and the truth about it.
     fn read_cluster(&self, pod: &Pod, has_quorum: bool) -> (Sent, Reading) {
-        let reading = Reading::of(&self.shared, has_quorum, pod.began_tick, SAVER);
+        // A save without an archive lists nothing, so its snapshot is later than all that the target has by now.
+        let listed_tick = pod.requests.marker_tick.get().unwrap_or(self.shared.store.tick());
+        let reading = Reading::of(&self.shared, has_quorum, listed_tick, SAVER);
         let model = self.shared.cluster.borrow();
         let cluster = model.periods[reading.period].id;
         let bytes = model.snapshot(has_quorum);
@@ -153,8 +155,9 @@ impl JobSpec for SaveJob {
             sent
         });
         let place = self.place(pod);
+        let archive = self.has_archive.then(|| pod.archive(&self.keyring));
         let request = SaveRequest {
-            archive: self.has_archive.then_some(&*self.shared.archive),
+            archive: archive.as_ref(),
             signs: if self.proofs == Proofs::All { JOB_OF_OPERATOR } else { JobSigns::default() },
             accepts_linked: self.proofs != Proofs::None,
             ..plain_request(&member, &place, &self.keyring)

@@ -32,6 +32,7 @@ const MINUTE_MS: i64 = 60_000;
 const FIRST_DRILL_ID: u64 = 1000;
 /// The starts that never serve have cluster IDs above this one.
 const FIRST_CANCELLED_ID: u64 = 1_000_000;
+const RESTORE_RECORDS: &str = "../quorate-restores/";
 /// The location of a drill's snapshot begins like this.
 pub(super) const DRILLS: &str = "../drill-";
 
@@ -314,6 +315,12 @@ impl World<'_> {
         };
         let successor = Successor { owner: OWNER.to_owned(), replaces: Some(replaced) };
         at_once(successor.record(&pod, &restore, &mut Report::default()));
+
+        // A failure only warns, and the model would then excuse each doubt that the missing record causes.
+        let is_record =
+            |(sign, name): &(char, String)| *sign == '+' && name.starts_with(RESTORE_RECORDS);
+        let journal = self.shared.store.journal.borrow();
+        assert!(journal[pod.began_tick..].iter().any(is_record), "{RELIABLE}");
     }
 
     /// Returns the Job of a second cluster, and the cluster ID of its source. A person passes each doubt.

@@ -10,6 +10,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 
+use super::MARKER;
 use super::released::Release;
 use crate::tools::backup::location::upload::{
     FailedManifest, ManifestRead, SnapshotObject, is_uploaded,
@@ -79,6 +80,13 @@ impl Store {
     }
 }
 
+/// Facts about the requests of one process.
+#[derive(Default)]
+pub(super) struct Requests {
+    /// The position of the journal at the last read of the archive's marker, with which a save begins its listing.
+    pub(super) marker_tick: Cell<Option<usize>>,
+}
+
 /// A process's access to the store.
 #[derive(Clone)]
 pub(crate) struct Memory {
@@ -87,6 +95,7 @@ pub(crate) struct Memory {
     pub(super) is_reliable: Rc<Cell<bool>>,
     /// The share of this process's requests that fail, even without an outage of the store.
     pub(super) failure_percent: u32,
+    pub(super) requests: Rc<Requests>,
     /// The folder in which the names lie.
     prefix: String,
 }
@@ -122,7 +131,13 @@ impl Memory {
     /// Returns the access to the archive.
     pub(super) fn new(store: &Rc<Store>, is_reliable: bool) -> Self {
         let is_reliable = Rc::new(Cell::new(is_reliable));
-        Self { store: Rc::clone(store), is_reliable, failure_percent: 0, prefix: String::new() }
+        Self {
+            store: Rc::clone(store),
+            is_reliable,
+            failure_percent: 0,
+            requests: Rc::default(),
+            prefix: String::new(),
+        }
     }
 
     /// Returns the target, as a command names it.
@@ -240,7 +255,11 @@ impl Memory {
         offset: u64,
         bytes_max: u64,
     ) -> Result<Option<Bytes>, LocationError> {
-        self.request(name).await?;
+        let requested = self.request(name).await;
+        if self.path(name) == MARKER {
+            self.requests.marker_tick.set(Some(self.store.tick()));
+        }
+        requested?;
         Ok(self.read(name)?.map(|bytes| {
             let start = bytes.len().min(offset as usize);
             bytes.slice(start..bytes.len().min(start + bytes_max as usize))
