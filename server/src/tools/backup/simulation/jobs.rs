@@ -1,5 +1,7 @@
 //! Runs commands beside the archivers: saves, deletions, merges and restores.
 
+use std::cell::RefCell;
+
 use futures_util::future::LocalBoxFuture;
 use quorate_proto::jobs::Report;
 
@@ -170,7 +172,7 @@ impl World<'_> {
             has_archive,
             has_quorum,
             proofs,
-            failures: self.shared.store.failures.get(),
+            requests: RefCell::default(),
         };
         self.push_checked(async move {
             let is_saved = attempts.run(&job, &job.shared).await?.is_some();

@@ -1,5 +1,8 @@
 //! Runs the real `save` on the model cluster, and checks what each of its attempts reports.
 
+use std::cell::RefCell;
+use std::rc::Rc;
+
 use futures_util::future::LocalBoxFuture;
 use quorate_proto::jobs::{Report, WarningKind};
 
@@ -8,15 +11,17 @@ use super::invariants::{Checked, UNREFUSED, at_once, violation};
 use super::model::{Download, Reading};
 use super::pods::{JobSpec, Pod, text_of};
 use super::process::Shared;
-use super::store::{TARGET, manifest_of, pause};
+use super::store::{Requests, TARGET, file_of, manifest_of, pause};
 use super::{OWNER, SAVER};
-use crate::tools::backup::commands::error::CommandError;
+use crate::tools::backup::archive::ArchiveError;
+use crate::tools::backup::commands::error::{CommandError, SnapshotError};
 use crate::tools::backup::commands::retry::JobSigns;
 use crate::tools::backup::commands::save::{SaveRequest, SaveSource, save};
 use crate::tools::backup::commands::snapshots::PRIVATE_MODE;
 use crate::tools::backup::commands::{Origin, RunningCluster};
 use crate::tools::backup::encryption::Keyring;
-use crate::tools::backup::location::{LocalFile, Location};
+use crate::tools::backup::hex;
+use crate::tools::backup::location::{LocalFile, Location, LocationError, digest_of};
 
 const SAVED: &str = "a save reports its own complete snapshot";
 const UNTAKEN: &str = "only the retry of a backup Job accepts an existing snapshot";
@@ -90,8 +95,8 @@ pub(super) struct SaveJob {
     /// Otherwise the first attempt has no quorum, and a retry may have one.
     pub(super) has_quorum: bool,
     pub(super) proofs: Proofs,
-    /// The store's count of failed requests before the Job.
-    pub(super) failures: u64,
+    /// The requests of each attempt so far.
+    pub(super) requests: RefCell<Vec<Rc<Requests>>>,
 }
 
 impl SaveJob {
@@ -112,6 +117,49 @@ impl SaveJob {
         let cluster = model.periods[reading.period].id;
         let bytes = model.snapshot(has_quorum);
         (Sent { bytes, cluster, time_ms: reading.time_ms, has_quorum }, reading)
+    }
+
+    /// Returns the record of an attempt that has the digest of the stored snapshot in its name.
+    fn record_of_snapshot(&self) -> Option<serde_json::Value> {
+        let objects = self.shared.store.objects.borrow();
+        let digest = digest_of(file_of(&objects.get(&self.location)?.bytes).path()).ok()?;
+        let record =
+            objects.get(&format!("{}.{:.16}.attempt.json", self.location, hex(&digest)))?;
+        serde_json::from_slice(&record.bytes).ok()
+    }
+
+    /// Returns whether the earlier attempts have left a snapshot that justifies this error of `pod`.
+    fn is_beyond_retry(&self, error: &CommandError, pod: &Pod) -> bool {
+        let ledger = self.shared.ledger.borrow();
+        let journal = &self.shared.store.journal.borrow()[..pod.began_tick];
+        let downloads = ledger.downloads_of(&self.location);
+        let is_link = |name: &str| downloads.iter().any(|download| download.is_linked_by(name));
+        let was_stored = |wanted: &str| journal.iter().any(|(_, name)| name == wanted);
+        if !was_stored(&self.location) {
+            return false;
+        }
+        let was_linked = journal.iter().any(|(_, name)| is_link(name));
+        let is_taken = matches!(
+            error,
+            CommandError::Released(SnapshotError::Location(LocationError::Exists(_)))
+        );
+        match self.proofs {
+            Proofs::None => return is_taken,
+            Proofs::Link => return is_taken && !was_linked,
+            Proofs::All => {}
+        }
+
+        // A kill alone leaves all that a retry needs. Only a failed request of an earlier attempt can lose a fact.
+        let has_lost_facts =
+            self.requests.borrow().iter().any(|requests| requests.has_failed.get());
+        let record = self.record_of_snapshot();
+        // The attempt has stored neither its record nor its manifest, so nothing proves whose snapshot this is.
+        let lacks_proof = record.is_none() && !was_stored(&manifest_of(&self.location));
+        // The attempt could not list the archive or store its record, so nothing tells the name of the link.
+        let lacks_base = !was_linked && record.is_none_or(|record| record["base"].is_null());
+        let is_unlinked =
+            matches!(error, CommandError::Archive { error: ArchiveError::Refused(_), .. });
+        has_lost_facts && (is_taken && lacks_proof || is_unlinked && lacks_base)
     }
 
     /// Saves under this Job's name again, as each kind of stranger. The name is taken, so each of them must fail.
@@ -141,6 +189,7 @@ impl JobSpec for SaveJob {
     }
 
     async fn attempt(&self, pod: &Pod) -> Result<Report, CommandError> {
+        self.requests.borrow_mut().push(Rc::clone(&pod.requests));
         let member = SendingMember(|| {
             let is_retry = !self.shared.ledger.borrow().downloads_of(&self.location).is_empty();
             let has_quorum = self.has_quorum || is_retry && pod.random.is_multiple_of(2);
@@ -210,21 +259,14 @@ impl JobSpec for SaveJob {
         Ok(())
     }
 
-    /// An attempt that runs alone must succeed, wherever the earlier attempts were killed.
+    /// An attempt that runs alone and has no failed request must succeed, wherever the earlier attempts were killed.
     fn check_failure(&self, error: CommandError, pod: &Pod, has_overlapped: bool) -> Checked {
         let ledger = self.shared.ledger.borrow();
-        let has_outage = self.shared.store.failures.get() > self.failures;
+        let has_outage = pod.requests.has_failed.get();
         let needs_archive =
             self.proofs == Proofs::Link || matches!(error, CommandError::Archive { .. });
         let is_damaged = self.is_hit() || needs_archive && !ledger.hit.is_empty();
-
-        let journal = &self.shared.store.journal.borrow()[..pod.began_tick];
-        let downloads = ledger.downloads_of(&self.location);
-        let is_link = |name: &str| downloads.iter().any(|download| download.is_linked_by(name));
-        let was_stored = journal.iter().any(|(_, name)| *name == self.location);
-        let was_linked = journal.iter().any(|(_, name)| is_link(name));
-        let lacks_proof = self.proofs == Proofs::Link && was_stored && !was_linked;
-        if has_overlapped || has_outage || is_damaged || lacks_proof {
+        if has_overlapped || has_outage || is_damaged || self.is_beyond_retry(&error, pod) {
             return Ok(());
         }
         violation(UNREFUSED, format!("the save of {}: {}", self.location, text_of(error)))

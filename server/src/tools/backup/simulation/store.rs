@@ -59,8 +59,6 @@ pub(super) struct Store {
     pub(super) refuses_deletes: Cell<bool>,
     /// The share of requests that fail. A failed write or delete may have taken effect.
     pub(super) failure_percent: Cell<u32>,
-    /// The number of requests that have failed by chance.
-    pub(super) failures: Cell<u64>,
     /// The release whose objects the writers store, until an upgrade.
     pub(super) release: Cell<Option<Release>>,
     /// The true time.
@@ -83,6 +81,8 @@ impl Store {
 /// Facts about the requests of one process.
 #[derive(Default)]
 pub(super) struct Requests {
+    /// Whether a request has failed by chance.
+    pub(super) has_failed: Cell<bool>,
     /// The position of the journal at the last read of the archive's marker, with which a save begins its listing.
     pub(super) marker_tick: Cell<Option<usize>>,
 }
@@ -166,7 +166,7 @@ impl Memory {
         pause().await;
         let percent = self.store.failure_percent.get().max(self.failure_percent);
         let fails = self.store.rng.borrow_mut().u32(..100) < percent;
-        self.store.failures.set(self.store.failures.get() + u64::from(fails));
+        self.requests.has_failed.set(self.requests.has_failed.get() || fails);
         if fails { Err(refused(name, "the request failed")) } else { Ok(()) }
     }
 
