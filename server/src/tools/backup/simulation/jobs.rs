@@ -158,12 +158,14 @@ impl World<'_> {
         // An attempt's record has the digest of the stored bytes in its name. Encryption makes these bytes random, so
         // the same seed would give another event log.
         let proofs = match (self.jobs.has_evictions, self.keyring.is_empty()) {
+            // A user's own Job has no proof, but its pods overlap too.
+            (true, _) if self.draws.pods.u32(..6) == 0 => Proofs::None,
             (true, true) if !has_archive || self.draws.pods.u32(..4) > 0 => Proofs::All,
             (true, _) if has_archive => Proofs::Link,
             _ => Proofs::None,
         };
         (self.trace)(format_args!("saving {location}, with the proofs {proofs:?}"));
-        let attempts = Attempts::draw(&mut self.draws.pods, proofs != Proofs::None);
+        let attempts = Attempts::draw(&mut self.draws.pods, self.jobs.has_evictions);
         let meets_strangers = self.draws.pods.u32(..4) == 0;
         let job = SaveJob {
             shared: self.shared.clone(),

@@ -203,6 +203,7 @@ impl Attempts {
         let mut running = vec![self.start(job, shared, 1)];
         let mut newest = 1;
         let mut outcome = None;
+        let mut unseen_successes = Vec::new();
         let mut step = 0;
         while !running.is_empty() {
             pause().await;
@@ -223,7 +224,10 @@ impl Attempts {
                     shared.log(format!("{} attempt {number} succeeds", J::COMMAND));
                     running.remove(position);
                     job.check_done(&done)?;
-                    outcome = if is_evicted { outcome } else { Some(done) };
+                    match is_evicted {
+                        true => unseen_successes.push(done),
+                        false => outcome = Some(done),
+                    }
                     is_evicted
                 }
                 (Some(Err(error)), _) => {
@@ -259,8 +263,8 @@ impl Attempts {
                 running.iter_mut().for_each(|attempt| attempt.has_overlapped |= has_several);
             }
         }
-        // A pod that woke up late must not have undone the work of the Job.
-        outcome.as_ref().map_or(Ok(()), |done| job.check_done(done))?;
+        // A pod that woke up late must not have undone the work of any other.
+        outcome.iter().chain(&unseen_successes).try_for_each(|done| job.check_done(done))?;
         Ok(outcome)
     }
 
