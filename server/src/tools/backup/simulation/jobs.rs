@@ -14,6 +14,7 @@ use super::pods::{Attempts, Pod, text_of};
 use super::process::poll;
 use super::readers::{self, Restored};
 use super::restores::{Named, NamedRestoreJob};
+use super::salvages::salvage_with_retries;
 use super::saves::{JOB_OF_OPERATOR, Proofs, SaveJob};
 use super::store::{Memory, TARGET, pause};
 use super::{Violation, World};
@@ -200,6 +201,7 @@ impl World<'_> {
         (self.trace)(format_args!("restoring {named:?}"));
         let attempts = Attempts::draw(rng, true);
         let way = rng.u32(..);
+        let salvage_rng = (rng.u32(..4) == 0).then(|| rng.fork());
         let job = NamedRestoreJob {
             shared: shared.clone(),
             keyring: self.keyring.clone(),
@@ -209,8 +211,14 @@ impl World<'_> {
             hits: shared.ledger.borrow().hit.len(),
         };
         self.push_checked(async move {
-            let is_restored = attempts.run(&job, &job.shared).await?.is_some();
-            if is_restored { job.check_late_retry(way) } else { Ok(()) }
+            if attempts.run(&job, &job.shared).await?.is_none() {
+                return Ok(());
+            }
+            if let Some(rng) = salvage_rng {
+                salvage_with_retries(&job.shared, job.volume.clone(), job.other_volume(), rng)
+                    .await?;
+            }
+            job.check_late_retry(way)
         });
     }
 

@@ -13,6 +13,7 @@
 //! pods         kills, freezes and retries the attempts of a Job
 //! saves        runs `save`, and checks what its attempts report
 //! restores     does so for `restore` and `resume`
+//! salvages     does so for the save of a stopped member
 //! readers      reads a state of a backup for a check
 //! jobs         runs commands beside the archivers
 //! faults       injects faults
@@ -38,6 +39,7 @@ mod readers;
 mod released;
 mod restores;
 mod revisions;
+mod salvages;
 mod saves;
 mod script;
 mod starts;

@@ -35,7 +35,7 @@ use crate::tools::backup::{BackupRestoreError, RestoreTerms, salvage};
 pub(super) const UNACCEPTED: &str = "a retry accepts only the unused member of its own task";
 const RISING: &str = "a start begins above each earlier start";
 
-const DATA_DIR: &str = "/data";
+pub(super) const DATA_DIR: &str = "/data";
 /// A shorter segment would count as truncated.
 const WAL: WalOptions = WalOptions { segment_bytes: 1 << 20, segments_max: 0 };
 const MEMORY_BYTES: usize = 1 << 20;
@@ -73,7 +73,7 @@ async fn begin(pod: &Pod, choice: String, is_chosen: bool) -> Result<RestoreAtte
 }
 
 /// Returns the revision and the keys of the member on a volume.
-fn read_member(volume: &Disk) -> Result<(i64, Keys), Box<dyn std::error::Error>> {
+pub(super) fn read_member(volume: &Disk) -> Result<(i64, Keys), Box<dyn std::error::Error>> {
     let fs: SharedFs = Arc::new(volume.clone());
     let mut salvaged = salvage(&fs, Path::new(DATA_DIR), None)?;
     let backup = &mut salvaged.backup;
@@ -86,7 +86,12 @@ fn read_member(volume: &Disk) -> Result<(i64, Keys), Box<dyn std::error::Error>>
         bytes.append(&mut part);
     }
     bytes.extend(backup.digest());
-    let snapshot = at_once(Snapshot::open(file_of(&bytes), DATA_DIR))?;
+    read_snapshot(&bytes)
+}
+
+/// Returns the revision and the keys of a plain snapshot.
+pub(super) fn read_snapshot(bytes: &[u8]) -> Result<(i64, Keys), Box<dyn std::error::Error>> {
+    let snapshot = at_once(Snapshot::open(file_of(bytes), DATA_DIR))?;
     Ok((snapshot.identity.revision, keys_of(&snapshot)?))
 }
 
@@ -143,6 +148,13 @@ impl NamedRestoreJob {
         let request =
             RestoreRequest { place: &place, source, terms, successor: None, start_command: "" };
         restore(pod, &request, attempt, async || Ok(setup(pod, 1)), &mut Report::default()).await
+    }
+
+    /// Returns a new volume, whose member differs from this Job's by its revision, unless the backup has become unreadable.
+    pub(super) fn other_volume(&self) -> Option<Disk> {
+        let pod = Pod::reliable(&self.shared, Disk::default());
+        let other = Self { bump_revision: self.bump_revision + 1, ..self.clone() };
+        at_once(other.restore(&pod, &RestoreAttempt::default())).ok().map(|_| pod.disk)
     }
 
     /// Changes the member or the flags after the Job has succeeded, in one of three ways. A retry must then fail.

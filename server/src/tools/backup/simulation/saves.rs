@@ -23,12 +23,13 @@ use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::hex;
 use crate::tools::backup::location::{LocalFile, Location, LocationError, digest_of};
 
-const SAVED: &str = "a save reports its own complete snapshot";
-const UNTAKEN: &str = "only the retry of a backup Job accepts an existing snapshot";
+pub(super) const SAVED: &str = "a save reports its own complete snapshot";
+pub(super) const UNTAKEN: &str = "only the retry of a backup Job accepts an existing snapshot";
 
 pub(super) const JOB_OF_OPERATOR: JobSigns =
     JobSigns { reports_to_kubernetes: true, has_result_for_kubernetes: true };
-const JOB_OF_USER: JobSigns = JobSigns { has_result_for_kubernetes: false, ..JOB_OF_OPERATOR };
+pub(super) const JOB_OF_USER: JobSigns =
+    JobSigns { has_result_for_kubernetes: false, ..JOB_OF_OPERATOR };
 
 /// A member that sends the snapshot of its function.
 pub(super) struct SendingMember<F>(pub(super) F);
@@ -62,8 +63,17 @@ pub(super) fn plain_request<'a>(
     place: &'a Location,
     keyring: &'a Keyring,
 ) -> SaveRequest<'a> {
+    request_from(SaveSource::Running(cluster), place, keyring)
+}
+
+/// As [`plain_request`], for any source.
+pub(super) fn request_from<'a>(
+    source: SaveSource<'a>,
+    place: &'a Location,
+    keyring: &'a Keyring,
+) -> SaveRequest<'a> {
     SaveRequest {
-        source: SaveSource::Running(cluster),
+        source,
         place,
         archive: None,
         keyring,
