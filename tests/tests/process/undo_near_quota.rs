@@ -1,12 +1,14 @@
 //! An undo whose own writes cause an early compaction brings all keys back, and warns that it may be the last one.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use quorate_harness::blocking::Client;
 use quorate_harness::login::Login;
 use quorate_harness::process::Server;
+use quorate_harness::process::archiver::Archiver;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::tool::Tool;
 use serde_json::json;
@@ -78,6 +80,29 @@ fn undelete_outlasts_a_backup_that_delays_the_compaction() -> Outcome {
     let ended =
         tool.run(&["ctl", "undelete", "--prefix", "p/", "--yes", "--command-timeout=3s"], "")?;
     ensure!(ended.code == Some(0), "{}", ended.errors);
+    ensure!(contents(&server, 0)? == before);
+    Ok(())
+}
+
+/// The archive ends before the keys were written, so only the cluster's history has their values.
+#[test]
+fn undelete_from_an_outdated_archive_warns_and_outlasts_the_compaction() -> Outcome {
+    let server = Server::start(&quorate().with(&[QUOTA, COMPACT_WHEN_FULL]))?;
+    let client = Client::open(&server.url())?;
+    let mut archiver = Archiver::spawn(&quorate().path, &[server.url()], &[])?;
+    archiver.wait_archived(client.put("early", "1")?, Duration::from_secs(60))?;
+    archiver.terminate()?;
+    let status = archiver.command("status");
+    let source = format!("--source={}", status.get_args().last().context("no archive")?.display());
+
+    let before = fill_and_delete(&server)?;
+    let _unread_backup = client.snapshot()?;
+    let tool = Tool { path: quorate().path, endpoints: server.url() };
+    let ended = tool.run(
+        &["ctl", "undelete", "--prefix", "p/", &source, "--yes", "--command-timeout=3s"],
+        "",
+    )?;
+    ensure!(ended.code == Some(0) && ended.errors.contains(WARNING), "{}", ended.errors);
     ensure!(contents(&server, 0)? == before);
     Ok(())
 }

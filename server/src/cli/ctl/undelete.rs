@@ -87,8 +87,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         return Err(advisor.refuse(refusal));
     }
     let added_bytes = plan.changes().map(Change::added_bytes).sum();
-    let compaction =
-        EarlyCompaction::predict(&client.failover, request.backup.as_ref(), added_bytes).await;
+    let compaction = EarlyCompaction::predict(&client.failover, added_bytes).await;
     compaction.iter().for_each(|compaction| advisor.warn_of(compaction));
 
     // Write, and print the totals also after a failure.

@@ -14,7 +14,7 @@
 use quorate_proto::etcdserverpb::StatusRequest;
 use tokio::time::timeout_at;
 
-use super::{Backup, Change};
+use super::Change;
 use crate::tools::client::{Connection, FailoverClient};
 
 /// The leader compacts early at this share of the quota.
@@ -39,14 +39,13 @@ impl Change {
 }
 
 impl EarlyCompaction {
-    /// Returns the compaction to expect from writes of `added_bytes`, unless `backup` is an archive, which keeps the
-    /// history for later commands. An undo must also work without the member's status, so a failure returns `None`.
-    pub(crate) async fn predict(
-        client: &FailoverClient,
-        backup: Option<&Backup>,
-        added_bytes: u64,
-    ) -> Option<Self> {
-        if added_bytes == 0 || matches!(backup, Some(Backup::Archive(..))) {
+    /// Returns the compaction to expect from writes of `added_bytes`. An undo must also work without the member's status,
+    /// so a failure returns `None`.
+    ///
+    /// An archive as the source is no exception. Its archiver may have stopped before the accident, and the undo has
+    /// then read the old values from the cluster's history.
+    pub(crate) async fn predict(client: &FailoverClient, added_bytes: u64) -> Option<Self> {
+        if added_bytes == 0 {
             return None;
         }
         let call = async |member: Connection| member.maintenance().status(StatusRequest {}).await;

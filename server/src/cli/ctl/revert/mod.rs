@@ -70,8 +70,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         return Err(advisor.refuse(&refusal));
     }
     added_bytes += plan.changes().map(Change::added_bytes).sum::<u64>();
-    let compaction =
-        EarlyCompaction::predict(&client.failover, request.backup.as_ref(), added_bytes).await;
+    let compaction = EarlyCompaction::predict(&client.failover, added_bytes).await;
     compaction.iter().for_each(|compaction| advisor.warn_of(compaction));
     if totals.has_hazard {
         advisor.explain_skips(true);
