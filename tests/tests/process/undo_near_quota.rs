@@ -13,6 +13,7 @@ use quorate_harness::process::cluster::Cluster;
 use quorate_harness::tool::Tool;
 use serde_json::json;
 
+use super::archive::fixture::eventually;
 use super::revert::{contents, ctl, delete_prefix, expect};
 use super::{Outcome, quorate};
 
@@ -21,6 +22,7 @@ const COMPACT_WHEN_FULL: &str = "--quorate-compact-when-full";
 const VALUE_BYTES: usize = 100_000;
 /// The keys take two thirds of the quota, so their second copy does not fit beside the first.
 const KEYS: usize = 106;
+const UNCHECKED: &str = "the dependents of the written objects were not checked";
 const WARNING: &str = "a later undo may not find its old values";
 
 type Contents = BTreeMap<Bytes, (Bytes, i64)>;
@@ -132,9 +134,33 @@ fn revert_checks_its_objects_without_their_history() -> Outcome {
     client.compact(bad, true)?;
 
     let line = format!("revert --prefix /registry/configmaps/ --source {file} --yes");
-    expect(server, &line, 0, &[WARNING, &format!("{KEYS} reverted"), "Watching the objects"])?;
+    expect(server, &line, 0, &[WARNING, &format!("{KEYS} reverted"), UNCHECKED])?;
     ensure!(contents(server, 0)? == before);
     ensure!(is_compacted(server, bad));
+    Ok(())
+}
+
+#[test]
+fn undelete_notices_a_replaced_object_without_its_history() -> Outcome {
+    const KEY: &str = "/registry/configmaps/shop/map";
+    let server = Server::start(&quorate())?;
+    let client = Client::open(&server.url())?;
+    let put = |uid: &str| {
+        let metadata = json!({"name": "map", "uid": uid, "namespace": "shop"});
+        client.put(KEY, json!({"apiVersion": "v1", "metadata": metadata}).to_string())
+    };
+    let namespace = json!({"apiVersion": "v1", "metadata": {"name": "shop", "uid": "shop"}});
+    client.put("/registry/namespaces/shop", namespace.to_string())?;
+    put("first")?;
+    client.delete(KEY)?;
+
+    let address = server.address();
+    let undelete = std::thread::spawn(move || ctl(address, format!("undelete {KEY} --yes"), 1));
+    eventually(|| contents(&server, 0)?.remove(KEY.as_bytes()).context("the key is not back"))?;
+    client.delete(KEY)?;
+    client.compact(put("second")?, true)?;
+    let text = undelete.join().expect("the thread does not panic")?;
+    ensure!(text.contains(UNCHECKED) && text.contains("has deleted 1 object again"), "{text}");
     Ok(())
 }
 

@@ -98,19 +98,24 @@ pub(crate) struct Written {
     pub(super) revision: i64,
 }
 
+/// The result of [`Written::watch`].
+#[derive(Default)]
+pub(crate) struct Watched {
+    /// The written objects, and their dependents, that were deleted or began to terminate.
+    pub(crate) taken: BTreeSet<Bytes>,
+    /// The reason why `taken` can have only written objects, and no dependents.
+    pub(crate) limitation: Option<&'static str>,
+}
+
 impl Written {
     pub(crate) fn is_empty(&self) -> bool {
         self.objects.is_empty()
     }
 
-    /// Gives the controllers [`WATCH_TIME`] to react. Returns the written objects, and their dependents, that were
-    /// deleted or began to terminate meanwhile.
-    pub(crate) async fn watch(
-        &self,
-        client: &FailoverClient,
-    ) -> Result<BTreeSet<Bytes>, UndoError> {
+    /// Gives the controllers [`WATCH_TIME`] to react, and returns what they have deleted meanwhile.
+    pub(crate) async fn watch(&self, client: &FailoverClient) -> Result<Watched, UndoError> {
         let Some((probe_key, first)) = self.objects.first_key_value() else {
-            return Ok(BTreeSet::new());
+            return Ok(Watched::default());
         };
         tokio::time::sleep(WATCH_TIME).await;
         let root = &first.path.root;
@@ -120,15 +125,31 @@ impl Written {
         let is_compacted = from_history.is_err()
             && cluster.probe(self.revision).await.is_err_and(|error| error.is_caused_by(COMPACTED));
         if !is_compacted && let Some(taken) = if_permitted(from_history)? {
-            return Ok(taken);
+            return Ok(Watched { taken, limitation: None });
         }
 
         // The user may not watch the whole root, or a compaction has removed the history since the plan, perhaps because
         // these very writes have filled the store. So check only whether the written objects still exist.
         let live = cluster.objects(root, &own, 0).await?;
-        let is_gone = |key: &Bytes| live.get(key).is_none_or(|it| it.is_terminating);
-        let gone = self.objects.iter().filter(|(key, it)| is_gone(key) && self.must_stay(it));
-        Ok(gone.map(|(key, _)| key.clone()).collect())
+        let is_gone = |key: &Bytes, written: &Object| {
+            // A controller may have deleted the object and created a new one. An encrypted object shows no UID.
+            let is_replaced = |live: &Object| {
+                live.uid != written.uid && !live.uid.is_empty() && !written.uid.is_empty()
+            };
+            live.get(key).is_none_or(|live| live.is_terminating || is_replaced(live))
+        };
+        let gone = self
+            .objects
+            .iter()
+            .filter(|(key, object)| is_gone(key, object) && self.must_stay(object));
+        let limitation = match is_compacted {
+            true => "the cluster has compacted its history since the plan",
+            false => "the user may not read all Kubernetes objects",
+        };
+        Ok(Watched {
+            taken: gone.map(|(key, _)| key.clone()).collect(),
+            limitation: Some(limitation),
+        })
     }
 
     /// Reads the result of [`Written::watch`] from the history since the plan. `own` are the written objects.

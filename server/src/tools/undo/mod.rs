@@ -97,7 +97,7 @@ use bytes::Bytes;
 pub(crate) use self::advice::{Advice, Refusal, Step};
 pub(crate) use self::bursts::{Burst, Bursts};
 pub(crate) use self::cluster::Cluster;
-pub(crate) use self::controllers::{WATCH_TIME, Written};
+pub(crate) use self::controllers::{WATCH_TIME, Watched, Written};
 pub(crate) use self::deletion::Choice;
 pub(crate) use self::plan::{Change, Obstacle, Plan};
 pub(crate) use self::revert::{Revert, RevertRequest};

@@ -8,8 +8,8 @@
 //! After its warning, the command keeps repeating a write for up to two minutes if that write times
 //! out or the cluster is unavailable, because the user may be unable to repeat the command. If the
 //! compaction also takes the revisions of the undo itself, the final check of Kubernetes objects
-//! sees only whether the written objects still exist, and misses other objects that a controller
-//! has deleted.
+//! sees only whether the written objects still exist, and warns that it has not checked their
+//! dependents.
 
 use quorate_proto::etcdserverpb::StatusRequest;
 use tokio::time::timeout_at;

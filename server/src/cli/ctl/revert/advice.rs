@@ -13,7 +13,7 @@ use super::with_remedy;
 use crate::text::{self, counted, percent, shell_word, size};
 use crate::tools::client::FailoverClient;
 use crate::tools::undo::{
-    Advice, EarlyCompaction, Plan, Refusal, Selection, Step, WATCH_TIME, Written,
+    Advice, EarlyCompaction, Plan, Refusal, Selection, Step, WATCH_TIME, Watched, Written,
 };
 
 /// A message names at most this many reasons or keys.
@@ -90,8 +90,14 @@ impl<'a> Advisor<'a> {
         say(&format!("Watching the objects for {} s.", WATCH_TIME.as_secs()));
         let remedy =
             "; the objects were written, but not watched; repeat the command to check them";
-        let taken =
+        let Watched { taken, limitation } =
             written.watch(client).await.map_err(|error| with_remedy(error.into(), remedy))?;
+        if let Some(reason) = limitation {
+            say(&format!(
+                "Warning: the dependents of the written objects were not checked, because {reason}. Check with \
+                 kubectl that no controller has deleted them."
+            ));
+        }
         if taken.is_empty() {
             return Ok(());
         }
