@@ -1,7 +1,10 @@
 //! An undo whose own writes cause an early compaction brings all keys back, and warns that it may be the last one.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -83,6 +86,69 @@ fn undelete_outlasts_a_backup_that_delays_the_compaction() -> Outcome {
         tool.run(&["ctl", "undelete", "--prefix", "p/", "--yes", "--command-timeout=3s"], "")?;
     ensure!(ended.code == Some(0), "{}", ended.errors);
     ensure!(contents(&server, 0)? == before);
+    Ok(())
+}
+
+/// Forwards connections to the server. Each connection is cut if `may_pass` refuses the next bytes of its client.
+/// Returns the URL of this proxy.
+fn start_proxy(
+    server: &Server,
+    may_pass: impl Fn(&str) -> bool + Send + Sync + 'static,
+) -> Result<String> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let url = format!("http://{}", listener.local_addr()?);
+    let address = server.address();
+    let forward = Arc::new(move |mut client: TcpStream| -> std::io::Result<()> {
+        let mut member = TcpStream::connect(address)?;
+        let mut from_member = member.try_clone()?;
+        let mut to_client = client.try_clone()?;
+        std::thread::spawn(move || std::io::copy(&mut from_member, &mut to_client));
+        let mut buffer = vec![0; 1 << 16];
+        while let count @ 1.. = client.read(&mut buffer)?
+            && may_pass(&String::from_utf8_lossy(&buffer[..count]))
+        {
+            member.write_all(&buffer[..count])?;
+        }
+        client.shutdown(Shutdown::Both).and(member.shutdown(Shutdown::Both))
+    });
+    std::thread::spawn(move || {
+        for client in listener.incoming().map_while(Result::ok) {
+            let forward = Arc::clone(&forward);
+            std::thread::spawn(move || forward(client));
+        }
+    });
+    Ok(url)
+}
+
+/// A transaction has taken effect although it has timed out, so its repetition fails at its compare. The outage then
+/// hits the read that would show that the key is back.
+#[test]
+fn undelete_outlasts_an_outage_after_a_failed_compare() -> Outcome {
+    const KEY: &str = "deleted-key";
+    const VALUE: &str = "deleted-value";
+    const OUTAGE: Duration = Duration::from_secs(5);
+    let server = Server::start(&quorate().with(&[QUOTA, COMPACT_WHEN_FULL]))?;
+    let client = Client::open(&server.url())?;
+    // With 91 % of the quota in use, any undo expects a compaction.
+    for number in 0..146 {
+        client.put(&format!("live/{number:03}"), vec![0; VALUE_BYTES])?;
+    }
+    client.put(KEY, VALUE)?;
+    client.delete(KEY)?;
+
+    let is_written = OnceLock::new();
+    let outage_start = Arc::new(OnceLock::new());
+    let start = Arc::clone(&outage_start);
+    let endpoints = start_proxy(&server, move |sent| {
+        if sent.contains(VALUE) {
+            return *is_written.get_or_init(|| client.put(KEY, VALUE).is_ok());
+        }
+        let is_final_read = is_written.get().is_some() && sent.contains(KEY);
+        !is_final_read || start.get_or_init(Instant::now).elapsed() > OUTAGE
+    })?;
+    let tool = Tool { path: quorate().path, endpoints };
+    let ended = tool.run(&["ctl", "undelete", KEY, "--yes", "--command-timeout=3s"], "")?;
+    ensure!(ended.code == Some(0) && outage_start.get().is_some(), "{}", ended.errors);
     Ok(())
 }
 

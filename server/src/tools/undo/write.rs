@@ -34,7 +34,7 @@ const DENIALS_MAX: usize = 100;
 /// the garbage collector looks up a custom resource before then, it takes that owner as absent, and deletes its
 /// dependents.
 const DEFINITION_PAUSE: Duration = Duration::from_secs(2);
-/// How long a persistent writer repeats one transaction. A backup can delay an early compaction by 10 s, and the
+/// How long a persistent writer repeats one request. A backup can delay an early compaction by 10 s, and the
 /// compaction of a large store takes further seconds.
 const PERSISTENCE_MAX: Duration = Duration::from_secs(120);
 /// A larger spool moves to a temporary file.
@@ -79,7 +79,7 @@ impl<'a, E: From<UndoError>> Writer<'a, E> {
         }
     }
 
-    /// Makes the writer repeat a transaction after a timeout or an outage, if `is_persistent`.
+    /// Makes the writer repeat a request after a timeout or an outage, if `is_persistent`.
     ///
     /// Normally the writer gives up, and the user repeats the command. That is impossible once an early compaction has
     /// removed the old values, and writes are most likely to time out while they wait for exactly that compaction.
@@ -180,7 +180,8 @@ impl<'a, E: From<UndoError>> Writer<'a, E> {
     ) -> Result<Vec<Change>, E> {
         let mut rest = Vec::new();
         for change in changes {
-            let found = get(self.client, &change.key).await.map_err(UndoError::from)?;
+            let read = async || get(self.client, &change.key).await;
+            let found = self.persist(read).await.map_err(UndoError::from)?;
             if change.is_met_by(self.root, found.as_ref()) {
                 self.written += 1;
             } else if found.map_or(0, |kv| kv.numbers.mod_revision) != change.read_mod_revision {
@@ -202,22 +203,30 @@ impl<'a, E: From<UndoError>> Writer<'a, E> {
             return Ok(Some(Obstacle::TooLarge));
         }
         let call = async |member: Connection| member.kv().txn(request.clone()).await;
-        let deadline = Instant::now() + PERSISTENCE_MAX;
-        let mut result = self.client.call("txn", &call).await;
-        while self.is_persistent
-            && result.as_ref().is_err_and(is_transient)
-            && Instant::now() < deadline
-        {
-            tokio::time::sleep(RETRY_INTERVAL).await;
-            result = self.client.call("txn", &call).await;
-        }
-        match result {
+        match self.persist(async || self.client.call("txn", &call).await).await {
             Ok(reply) => Ok((!reply.succeeded).then_some(Obstacle::Changed)),
             Err(error) => match REFUSALS.into_iter().find(|(text, _)| error.is_caused_by(text)) {
                 Some((_, obstacle)) => Ok(Some(obstacle)),
                 None => Err(error.into()),
             },
         }
+    }
+
+    /// Sends a request. A [persistent](Self::persistent) writer repeats it after a timeout or an outage.
+    async fn persist<T>(
+        &self,
+        request: impl AsyncFn() -> Result<T, CallError>,
+    ) -> Result<T, CallError> {
+        let deadline = Instant::now() + PERSISTENCE_MAX;
+        let mut result = request().await;
+        while self.is_persistent
+            && result.as_ref().is_err_and(is_transient)
+            && Instant::now() < deadline
+        {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            result = request().await;
+        }
+        result
     }
 
     fn skip(&mut self, change: &Change, obstacle: Obstacle, is_related: bool) -> Result<(), E> {
