@@ -41,9 +41,6 @@ const HEALTHY_CONNECTION: Duration = Duration::from_secs(5);
 /// Proposals that may wait for a quorum at the same time: forty of the largest default requests.
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 
-/// Below this share of its quota, in percent, a member disarms the NOSPACE alarm that it raised.
-const DISARM_PERCENT: u64 = 90;
-
 /// Upper bound of the bytes that a log entry needs in addition to the client's request.
 const COMMAND_OVERHEAD_MAX: u64 = 1 << 20;
 
@@ -170,7 +167,7 @@ fn replica_config(
                 interval_ticks: ticks(REVISION_COMPACTION_INTERVAL),
             },
         },
-        disarm_below_bytes: auto_disarm.map(|quota| quota / 100 * DISARM_PERCENT),
+        disarm_below_bytes: auto_disarm.map(SpaceLimits::disarm_below_bytes),
         lease: LeaseConfig {
             checkpoint_ms: raft.lease_checkpoint.then(|| millis(LEASE_CHECKPOINT_INTERVAL)),
             extend_ms: millis(election),

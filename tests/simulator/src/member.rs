@@ -343,7 +343,10 @@ impl Member {
                     connected_ticks_min: 5,
                     ..MembershipConfig::default()
                 },
-                disarm_below_bytes: self.plan.quota_bytes.map(|quota| quota / 10 * 9),
+                disarm_below_bytes: self
+                    .plan
+                    .quota_bytes
+                    .map(replica::SpaceLimits::disarm_below_bytes),
                 boot_nonce: self.starts,
             },
             tick: Duration::from_millis(TICK_MS),

@@ -21,6 +21,8 @@
 
 /// The store is compacted from this share of the quota on, in percent.
 const COMPACT_PERCENT: u64 = 90;
+/// With `--quota-auto-disarm`, the leader disarms NOSPACE below this share.
+const DISARM_PERCENT: u64 = 90;
 /// Large writes wait for a compaction from this share on.
 const LARGE_WRITES_PERCENT: u64 = 95;
 /// Less history than this share is not worth a compaction.
@@ -102,6 +104,11 @@ impl SpaceLimits {
             small_write_bytes: SMALL_WRITE_BYTES,
             excess_bytes: EXCESS_BYTES,
         }
+    }
+
+    /// Returns the size below which the leader disarms NOSPACE, with or without early compaction.
+    pub fn disarm_below_bytes(quota_bytes: u64) -> u64 {
+        quota_bytes / 100 * DISARM_PERCENT
     }
 
     /// Returns the size from which the leader compacts. Below it, no write waits for a compaction.

@@ -2,7 +2,7 @@
 
 mod joining;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -234,6 +234,30 @@ fn writes_return_after_the_live_data_is_deleted() -> Outcome {
         rewrite(&client, WRITES_PER_QUOTA)?;
     }
     Ok(())
+}
+
+/// The promise begins just below 85 %, where a compaction of half the history does not get the store below 90 %.
+#[test]
+fn writes_return_once_live_data_is_down_to_84_percent() -> Outcome {
+    const BYTES: usize = 100_000;
+    let server = Server::start(&with_setting())?;
+    let client = Client::open(&server.url())?;
+    let key = |number: usize| format!("k{number:03}");
+    assert_no_space(
+        (0..).try_for_each(|number| client.put(&key(number), vec![0; BYTES]).map(drop)),
+    );
+
+    let excess_bytes = server.metric("quorate_live_bytes")? as usize - QUOTA_BYTES * 849 / 1000;
+    let range_end = key(excess_bytes.div_ceil(BYTES)).into();
+    let deletion = DeleteRangeRequest { key: key(0).into(), range_end, prev_kv: false };
+    client.runtime.block_on(client.kv().delete_range(deletion))?;
+    let deleted = Instant::now();
+    eventually(|| client.put("a", "v"))?;
+    assert!(deleted.elapsed() < Duration::from_secs(30), "{:?}", deleted.elapsed());
+    assert_eq!(server.metric("quorate_live_bytes")? as usize * 100 / QUOTA_BYTES, 84);
+
+    // A remaining key is replaced, so the live data stays as it is.
+    (0..50).try_for_each(|_| client.put(&key(100), vec![1; BYTES]).map(drop))
 }
 
 #[test]
