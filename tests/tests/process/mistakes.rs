@@ -103,6 +103,7 @@ fn lone_member_says_that_it_waits_for_a_quorum() -> Outcome {
     let all = cluster.urls().join(",");
     let health = run(&all, "ctl endpoint health --command-timeout=2s")?;
     ensure!(health.errors.matches(AWAITS_QUORUM).count() == 1, "{health:?}");
+    ensure!(health.errors.contains("or is still checking its data after a start"), "{health:?}");
     for line in ["get key", "put key other", "member list", "--user a:b get key"] {
         let ended = run(&all, &format!("ctl {line} --command-timeout=2s"))?;
         ensure!(ended.errors.contains(AWAITS_QUORUM), "{line}: {ended:?}");

@@ -116,7 +116,10 @@ async fn check(member: Client, endpoint: String) -> Health {
     let took = duration(start.elapsed());
     let error = match read {
         Err(failure) if failure.is_caused_by(AWAITS_QUORUM) => {
-            format!("{AWAITS_QUORUM}; start the other members, or check the network between them")
+            format!(
+                "{AWAITS_QUORUM}, or is still checking its data after a start; if this lasts, start the other \
+                 members, or check the network between them"
+            )
         }
         // The user need not be allowed to read this key: the alarm list needs a quorum too.
         Err(failure) if !failure.is_caused_by("etcdserver: permission denied") => {

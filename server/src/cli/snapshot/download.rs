@@ -153,8 +153,8 @@ impl<'a> Search<'a> {
         if reason.ends_with(AWAITS_QUORUM) {
             // The error goes into a Job's report, where these commands would not apply.
             warn(&format!(
-                "{endpoint} sends no snapshot until enough other members are back. To save its data now, run these \
-                 commands on its host, with its own --data-dir and any --wal-dir:\n  \
+                "{endpoint} sends no snapshot until enough other members are back, or is still checking its data \
+                 after a start. To save its data now, run these commands on its host, with its own --data-dir and any --wal-dir:\n  \
                  systemctl stop quorate\n  \
                  quorate snapshot save saved.db --data-dir /var/lib/quorate\n  \
                  systemctl start quorate"
