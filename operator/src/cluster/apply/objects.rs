@@ -20,7 +20,7 @@ use crate::api::keys::{
 };
 use crate::api::v1alpha1::{ConfigSwitches, OnDelete, TlsMode};
 use crate::cluster::children::{Children, LostNode, ordinal_of};
-use crate::cluster::desired::Cluster;
+use crate::cluster::desired::{COMPACT_WHEN_FULL, Cluster};
 use crate::cluster::manifests::tls::{certificate, network_policy};
 use crate::cluster::manifests::{narrowed_client_service, services_and_budget};
 use crate::cluster::observed::Ordinal;
@@ -230,14 +230,18 @@ fn annotations(
         annotations.push((TAG_ANNOTATION, pod.tag.clone()));
         let namespace = observed.copied_from.as_ref().unwrap_or(&cluster.namespace);
         annotations.push((NAMESPACE_ANNOTATION, Some(namespace.clone())));
-        let switches =
-            Some(cluster.switches).filter(|switches| *switches != ConfigSwitches::default());
-        annotations
-            .push((SWITCHES_ANNOTATION, switches.map(|switches| json!(switches).to_string())));
+        annotations.push((SWITCHES_ANNOTATION, switches_annotation(cluster)));
         let ports = children.ports(ordinal).labels();
         annotations.extend(ports.map(|(key, value)| (key, value.map(str::to_owned))));
     }
     annotations
+}
+
+/// Returns the switches that the operator has on. A variable in `podTemplate.env` replaces its switch, and may be off.
+fn switches_annotation(cluster: &Cluster) -> Option<String> {
+    let is_replaced = crate::pods::sets_variable(&cluster.spec.pods, COMPACT_WHEN_FULL);
+    let is_any_on = cluster.switches != ConfigSwitches::default() && !is_replaced;
+    is_any_on.then(|| json!(cluster.switches).to_string())
 }
 
 #[cfg(test)]
@@ -252,6 +256,15 @@ mod tests {
     use super::*;
     use crate::cluster::manifests::tests::object;
     use crate::cluster::prepare::validate::{Limits, validate};
+
+    #[test]
+    fn pvc_records_no_switch_that_a_variable_replaces() {
+        let mut cluster = validate(&object(), Limits::default());
+        cluster.switches.compact_when_full = true;
+        assert!(switches_annotation(&cluster).is_some());
+        cluster.spec.pods.pod_template.env.push(crate::pods::variable(COMPACT_WHEN_FULL, "false"));
+        assert_eq!(switches_annotation(&cluster), None);
+    }
 
     #[tokio::test]
     async fn refused_object_keeps_no_other_from_being_applied() {
