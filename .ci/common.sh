@@ -25,7 +25,10 @@ simulations=(
   "220 --members 1,3,5 --full-store"
   "200 --members 3,5 --damage"
   "200 --members 3,5 --mixed"
+  "60 --members 3,5 --mixed --compress"
+  "60 --members 3,5 --damage --compress"
   "60 --sweep"
+  "20 --sweep --compress"
   "300 --archive"
 )
 

@@ -1,5 +1,6 @@
-//! The metadata of `MemberList` by which the operator tells a removed member from a forgotten one.
+//! The gRPC metadata by which members tell the operator what etcd's messages have no field for.
 //!
+//! With that of `MemberList`, the operator tells a removed member from a forgotten one.
 //! Both values are hexadecimal member IDs, separated by commas. Members before release 0.6 ignore the request.
 
 use tonic::metadata::MetadataMap;
@@ -8,6 +9,9 @@ use tonic::metadata::MetadataMap;
 pub const SEEN: &str = "quorate-seen-members";
 /// In its response: the seen members that are neither listed nor removed.
 pub const UNKNOWN: &str = "quorate-unknown-members";
+
+/// In a response of `Status`: present if the member's state store is compressed, so that release 0.7 would refuse it.
+pub const COMPRESSED: &str = "quorate-store-compressed";
 
 /// Returns the valid IDs under `key`.
 pub fn read(metadata: &MetadataMap, key: &str) -> Vec<u64> {

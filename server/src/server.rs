@@ -18,7 +18,7 @@ mod withdrawal;
 
 #[doc(hidden)]
 pub use damage::mark_after_panic;
-pub(crate) use options::setup;
+pub(crate) use options::{compression, setup};
 pub(crate) use tls::write_private;
 
 use std::path::{Path, PathBuf};
@@ -43,14 +43,12 @@ use crate::member::net::{
     self, Acceptor, ClientMemory, ClientThreads, ConnectionLimit, ListenError, Listener, TlsPorts,
     TooFewFiles,
 };
-use crate::member::peer::{JoinError, PeerSecurity, PeerServer, Peers, StateStorage};
+use crate::member::peer::{JoinError, PeerSecurity, PeerServer, Peers};
 use crate::member::runtime::handle::{Handle, Stop};
 use crate::member::runtime::repair::RESTART;
 use crate::member::runtime::{self, Progress, RecoverError, Report, RunError, Running, Setup};
-use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::{APPLY_LEVEL, exit};
 use crate::storage::free_space::log_full_disks;
-use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::{OsFs, is_open_to_others};
 use crate::telemetry::Metrics;
 use crate::tools::backup;
@@ -161,7 +159,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     let peers = Peers::new(setup.cluster_id, &setup.member, metrics.clone());
     let start =
         repair::Start { config, setup: &setup, peer_server: &peer_server, peers: &peers, progress };
-    let (recovered, marker) = tokio::select! {
+    let (mut recovered, marker) = tokio::select! {
         recovered = start.recover() => recovered?,
         () = signals.received() => return Ok(()),
     };
@@ -172,7 +170,8 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
         peers.require_snapshot(snapshot);
     }
     let network = Arc::new(peers.clone());
-    let received_states = StateStorage::new(&(Arc::new(BulkFs) as SharedFs), &recovered.data_dir);
+    let received_states = options::state_storage(config, &recovered.data_dir);
+    recovered.store.set_compression(options::compression(config));
     let member = runtime::start_with(&setup, recovered, options, metrics.clone(), network)?;
     let handle = member.handle.clone();
     redirect_clients(config, &handle, &listeners);

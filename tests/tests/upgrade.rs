@@ -13,6 +13,8 @@
 
 #[path = "upgrade/archive.rs"]
 mod archive;
+#[path = "upgrade/compression.rs"]
+mod compression;
 #[path = "upgrade/full_store.rs"]
 mod full_store;
 

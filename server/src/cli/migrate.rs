@@ -96,7 +96,9 @@ pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
         say(&format!("{dir} can be migrated."));
         return Ok(());
     }
-    let kept = migration.run(&setup, |percent| say(&format!("Converted {percent} %")))?;
+    let kept = migration.run_with(&setup, crate::server::compression(&config), |percent| {
+        say(&format!("Converted {percent} %"))
+    })?;
     let kept: Vec<_> = kept.iter().map(|dir| dir.display().to_string()).collect();
     say(&format!(
         "Migrated {dir}. Start the member with the flags of etcd.\n\

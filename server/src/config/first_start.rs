@@ -127,6 +127,7 @@ pub(super) fn read(settings: &Settings, notices: &mut Vec<String>) -> (InitialCl
         avoids_slow_disks,
         when_cut_off,
         compacts_when_full: settings.flag("quorate-compact-when-full"),
+        compresses: settings.flag("quorate-compress"),
         quotas,
     };
     (cluster, join)

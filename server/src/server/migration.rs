@@ -45,7 +45,9 @@ fn migrate(config: &Config, is_listening: bool) -> Result<(), ServerError> {
         tracing::warn!("{warning}");
     }
     tracing::info!(data_dir = %setup.data_dir.display(), "migrating the data directory of etcd");
-    let kept = migration.run(setup, |percent| tracing::info!(percent, "converting the keys"))?;
+    let kept = migration.run_with(setup, options::compression(config), |percent| {
+        tracing::info!(percent, "converting the keys")
+    })?;
     tracing::info!(
         ?kept,
         "migrated the data directory; delete etcd's files once the cluster works"

@@ -1,6 +1,7 @@
 //! Translates the settings into the options of replica, raft, log and state store.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
@@ -11,14 +12,20 @@ use crate::logic::replica::{
     self, FlushLimits, LeaseConfig, LogLimits, MembershipConfig, SpaceLimits,
 };
 use crate::logic::state_machine::Member;
+use crate::member::peer::StateStorage;
 use crate::member::runtime::{AllOptions, Options, Setup, Survival};
-use crate::storage::data_dir::MadeWith;
+use crate::storage::bulk_fs::BulkFs;
+use crate::storage::data_dir::{DataDir, MadeWith};
 use crate::storage::fs::SharedFs;
 use crate::storage::index_file::INDEX_FILE_INTERVAL_BYTES;
+use crate::storage::state::Compression;
 use crate::storage::wal::{ENTRY_DATA_BYTES_MAX, WalOptions};
 
 /// A batch for the state store takes a quarter of the store's cache, so that redb writes each page once.
 const FLUSH_CACHE_SHARE: u64 = 4;
+
+/// The batches of a large store grow only as far as the memory limit allows: to twice their size with 2 GiB, and so on.
+const MEMORY_BYTES_PER_FLUSH_SCALE: u64 = 1 << 30;
 
 /// Longest time that a revision stays in memory and log before it is flushed to the state store.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
@@ -114,7 +121,18 @@ pub(super) fn options(
         lease_ttl_min_s: lease_ttl_min_s(election),
         index_file_interval_bytes: INDEX_FILE_INTERVAL_BYTES,
     };
-    Ok(AllOptions { released, space_limits: space_limits(config) })
+    let flush_scale_max = process_memory::limit_bytes() as u64 / MEMORY_BYTES_PER_FLUSH_SCALE;
+    Ok(AllOptions { released, space_limits: space_limits(config), flush_scale_max })
+}
+
+pub(crate) fn compression(config: &Config) -> Compression {
+    Compression::of_setting(config.join.compresses)
+}
+
+/// Returns the storage for the states that a member receives from its peers.
+pub(super) fn state_storage(config: &Config, data_dir: &DataDir) -> StateStorage {
+    StateStorage::new(&(Arc::new(BulkFs) as SharedFs), data_dir)
+        .with_compression(compression(config))
 }
 
 /// Returns the limits of `--quorate-compact-when-full`, if the member has that setting and a quota.

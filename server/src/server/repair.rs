@@ -9,16 +9,12 @@ use tonic::Code;
 
 use super::{ServerError, options};
 use crate::config::{Config, Url, is_same_address};
-use crate::member::peer::{
-    PeerServer, Peers, StateStorage, is_expulsion, is_lack_of_space, is_write_error,
-};
+use crate::member::peer::{PeerServer, Peers, is_expulsion, is_lack_of_space, is_write_error};
 use crate::member::runtime::repair::{
     self, Attempt, DonorSearch, End, Installation, Marker, RESTART, SearchStep,
 };
 use crate::member::runtime::{Progress, RecoverError, Recovered, RunError, Setup};
-use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::DataDir;
-use crate::storage::fs::SharedFs;
 use crate::telemetry::status_reason;
 use crate::tools::backup;
 
@@ -149,7 +145,7 @@ impl Start<'_> {
         };
 
         let level = donation.level;
-        let storage = StateStorage::new(&(Arc::new(BulkFs) as SharedFs), installation.data_dir());
+        let storage = options::state_storage(self.config, installation.data_dir());
         match donation.store(storage).await {
             Ok(()) => blocking(move || installation.finish(level)).await?,
             Err(status) if is_lack_of_space(&status) => {

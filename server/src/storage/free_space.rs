@@ -34,6 +34,12 @@ impl FreeSpace {
     pub fn is_low(self) -> bool {
         self.free_bytes < self.low_bytes()
     }
+
+    /// Returns whether free space is below twice the threshold. A leader then keeps no WAL for a lagging member, because
+    /// low space would cost its leadership or raise the alarm.
+    pub(crate) fn is_tight(self) -> bool {
+        self.free_bytes < 2 * self.low_bytes()
+    }
 }
 
 /// The file systems that a member writes to.

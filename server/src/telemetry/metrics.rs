@@ -247,6 +247,10 @@ metrics! {
         early_compactions: IntCounter =
             "quorate_early_compactions_total", "Compactions that this member proposed because the store was nearly full.";
     }
+    compression: CompressionMetrics {
+        is_compressed: IntGauge =
+            "quorate_state_store_compressed", "1 if the state store may have compressed rows, so that release 0.7 refuses it.";
+    }
     slow_disks: SlowDiskMetrics {
         is_slow: IntGaugeVec =
             "quorate_member_disk_slow", "1 for each member whose disk is much slower than the others.",

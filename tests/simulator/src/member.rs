@@ -34,6 +34,7 @@ use quorate_server::member::runtime::{
 };
 use quorate_server::storage::data_dir::{DataDir, MadeWith};
 use quorate_server::storage::flusher::{Activity as Flushing, Step};
+use quorate_server::storage::state::Compression;
 use quorate_server::storage::wal::{WalError, WalOptions};
 use quorate_server::telemetry::Metrics;
 
@@ -223,8 +224,9 @@ impl Member {
     pub(crate) fn launch(
         &self,
         setup: &Setup,
-        recovered: Recovered,
+        mut recovered: Recovered,
     ) -> Result<Result<RunningMember, Exit>, Violation> {
+        recovered.store.set_compression(self.compression());
         let hard_state = recovered.replica.log.hard_state;
         // A torn write can keep an entry without its new term. The entry then records that term, but no vote.
         let log = &recovered.replica.log;
@@ -287,6 +289,14 @@ impl Member {
         if published.raft.leader_id == self.id {
             *led = published.raft.term.max(*led);
         }
+    }
+
+    /// Returns the compression of the last process. Every third start has none, so that rewrites change the format both ways.
+    pub(crate) fn compression(&self) -> Compression {
+        /// About half of the simulated rows are shorter.
+        const ROW_BYTES_MIN: usize = 150;
+        let is_on = self.plan.store.compresses && !self.starts.is_multiple_of(3);
+        if is_on { Compression::from_length(ROW_BYTES_MIN) } else { Compression::default() }
     }
 
     pub(crate) fn needs_repair(&self) -> bool {

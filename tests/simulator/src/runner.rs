@@ -35,6 +35,8 @@ pub struct Options {
     pub way: u64,
     /// Whether to print the event log.
     pub echo: bool,
+    /// Whether members compress their rows. Only the scenarios that damage state stores use it.
+    pub compresses: bool,
 }
 
 /// How often lagging members were served by other means than the log in memory.

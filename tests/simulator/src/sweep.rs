@@ -55,14 +55,15 @@ type Results<'a> = &'a mut dyn FnMut(Option<Vec<u8>>) -> Result<(), Ended>;
 struct Sweep {
     disk: SimFs,
     moment: Moment,
+    compresses: bool,
     expected: Vec<Option<Vec<u8>>>,
     cases: Vec<(usize, Damage)>,
 }
 
 /// Sweeps one store. The seed decides the moment, the number of rows, the flipped bits and the copied pages.
-fn run_seed(seed: u64, _: &Options) -> SeedReport {
+fn run_seed(seed: u64, options: &Options) -> SeedReport {
     let moment = [Moment::Stopped, Moment::Killed, Moment::Running][(seed % 3) as usize];
-    let sweep = Arc::new(Sweep::new(moment, Rng::new(seed)));
+    let sweep = Arc::new(Sweep::new(moment, options.compresses, Rng::new(seed)));
     let mut total = SeedReport::default();
     for &case in &sweep.cases {
         let sweep = Arc::clone(&sweep);
@@ -74,10 +75,10 @@ fn run_seed(seed: u64, _: &Options) -> SeedReport {
 }
 
 impl Sweep {
-    fn new(moment: Moment, mut rng: Rng) -> Self {
+    fn new(moment: Moment, compresses: bool, mut rng: Rng) -> Self {
         let disk = SimFs::new(1);
         assert!(
-            fill(&disk, moment, rng.between(50, 70).cast_signed()).is_ok(),
+            fill(&disk, moment, compresses, rng.between(50, 70).cast_signed()).is_ok(),
             "an intact member fails"
         );
         let pages = disk.written_pages(Path::new(STORE_PATH));
@@ -103,7 +104,7 @@ impl Sweep {
             let flips = separator_flips(&contents[page * PAGE_BYTES as usize..], &mut rng);
             cases.extend(flips.into_iter().map(|damage| (page, damage)));
         }
-        let mut sweep = Self { disk, moment, expected: Vec::new(), cases };
+        let mut sweep = Self { disk, moment, compresses, expected: Vec::new(), cases };
         let mut expected = Vec::new();
         let played = sweep.play(None, &mut |result| {
             expected.push(result);
@@ -146,19 +147,19 @@ impl Sweep {
             }
         };
         damage_if(self.moment != Moment::Running);
-        let mut process = Process::start(&disk)?;
+        let mut process = Process::start(&disk, self.compresses)?;
         damage_if(self.moment == Moment::Running);
         process.read_all(COMPACTED, results)?;
         (0..8).try_for_each(|number| process.put(number, 1))?;
         process.compact(3 * COMPACTED)?;
         disk.kill();
 
-        let mut process = Process::start(&disk)?;
+        let mut process = Process::start(&disk, self.compresses)?;
         // The scrub and the rewrite must read the same file, and a rewrite first waits for the repeated compaction.
-        let handle = process.0.handle.clone();
+        let handle = process.member.handle.clone();
         let finished = process.finish(handle.compaction_finished(3 * COMPACTED))?;
         finished.map_err(|error| Ended::Unexplained(error.to_string()))?;
-        process.0.scrub(true);
+        process.member.scrub(true);
         let is_clean = finding(&handle).is_none();
         results(is_clean.then(Vec::new))?;
         let check_scrub = || match finding(&handle).filter(|_| is_clean) {
@@ -170,7 +171,7 @@ impl Sweep {
         process.call(Call::Defragment)?;
         check_scrub()?;
         disk.kill();
-        Process::start(&disk)?.read_all(3 * COMPACTED, results)
+        Process::start(&disk, self.compresses)?.read_all(3 * COMPACTED, results)
     }
 }
 
@@ -204,8 +205,8 @@ fn separator_flips(page: &[u8], rng: &mut Rng) -> Vec<Damage> {
 }
 
 /// Writes leases, roles and history in many flushes, so that pages have a former content.
-fn fill(disk: &SimFs, moment: Moment, puts: i64) -> Result<(), Ended> {
-    let mut process = Process::start(disk)?;
+fn fill(disk: &SimFs, moment: Moment, compresses: bool, puts: i64) -> Result<(), Ended> {
+    let mut process = Process::start(disk, compresses)?;
     for number in 0..puts {
         // The number of leases stays the same.
         let lease_grant = Some(pb::LeaseGrantRequest { id: number + 1, ttl: 9000 });
@@ -230,7 +231,7 @@ fn fill(disk: &SimFs, moment: Moment, puts: i64) -> Result<(), Ended> {
             process.compact(COMPACTED)?;
         }
     }
-    let Process(mut member) = process;
+    let mut member = process.member;
     if moment == Moment::Stopped {
         let failed = |error: quorate_server::member::runtime::RunError| {
             Ended::Unexplained(error.to_string())
@@ -248,32 +249,36 @@ fn key(number: i64) -> bytes::Bytes {
 }
 
 /// A member that leads alone. It lists an unstarted peer, so that it goes on after a failed read.
-struct Process(RunningMember);
+struct Process {
+    member: RunningMember,
+    compresses: bool,
+}
 
 impl Process {
-    fn start(disk: &SimFs) -> Result<Self, Ended> {
+    fn start(disk: &SimFs, compresses: bool) -> Result<Self, Ended> {
         let mut plan = MemberPlan::for_cuts(&mut Rng::new(1));
         plan.store.cache_bytes = 4 << 10;
         plan.store.segment_bytes = 32 << 10;
         plan.store.index_file_interval_bytes = 1 << 20;
+        plan.store.compresses = compresses;
         plan.window_bytes = 0;
         plan.step = 20;
         let mut member = Member::new((1, vec![1, 2]), disk.clone(), plan, Network::none());
         let mut process = match member.start().expect("a new member remembers no vote") {
-            Ok(process) => Self(process),
+            Ok(member) => Self { member, compresses },
             Err(_) if member.needs_repair() => return Err(Ended::Reported),
             Err(exit) => return Err(Ended::Unexplained(exit.text)),
         };
-        let handle = process.0.handle.clone();
+        let handle = process.member.handle.clone();
         handle.enable_repairs();
         process.finish(handle.linearize())?.map_err(|it| Ended::Unexplained(it.to_string()))?;
-        process.0.set_ready();
+        process.member.set_ready();
         Ok(process)
     }
 
     /// Runs all threads until `future` has ended.
     fn finish<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Ended> {
-        let member = &mut self.0;
+        let member = &mut self.member;
         let mut future = std::pin::pin!(future);
         for _ in 0..TURNS_MAX {
             if let Poll::Ready(output) =
@@ -295,8 +300,8 @@ impl Process {
 
     /// Returns `None` if the call has failed with a finding.
     fn call(&mut self, call: Call) -> Result<Option<Success>, Ended> {
-        match self.finish(self.0.api.clone().call(call, ReadPath::Unary))? {
-            Err(status) if finding(&self.0.handle).is_none() => {
+        match self.finish(self.member.api.clone().call(call, ReadPath::Unary))? {
+            Err(status) if finding(&self.member.handle).is_none() => {
                 Err(Ended::Unexplained(status.to_string()))
             }
             answer => Ok(answer.ok()),
@@ -312,14 +317,21 @@ impl Process {
     }
 
     fn propose(&mut self, command: &pb::InternalRaftRequest) -> Result<(), Ended> {
-        let handle = self.0.handle.clone();
+        let handle = self.member.handle.clone();
         let proposed = self.finish(handle.propose(command.encode_to_vec().into()))?;
         proposed.map(drop).map_err(|error| Ended::Unexplained(error.to_string()))
     }
 
     fn put(&mut self, number: i64, lease: i64) -> Result<(), Ended> {
-        let value = vec![number as u8; if number == 40 { 6000 } else { 500 }].into();
-        let put = pb::PutRequest { key: key(number), value, lease, ..Default::default() };
+        let mut value = vec![number as u8; if number == 40 { 6000 } else { 500 }];
+        if self.compresses {
+            // A third of the values do not shrink, so each page has rows of both forms.
+            let random_bytes = if number % 3 == 0 { value.len() } else { value.len() / 2 };
+            value[..random_bytes]
+                .copy_from_slice(&Rng::new(number.unsigned_abs()).bytes(random_bytes));
+        }
+        let put =
+            pb::PutRequest { key: key(number), value: value.into(), lease, ..Default::default() };
         self.request(Request::Put(put)).map(drop)
     }
 
@@ -339,7 +351,7 @@ impl Process {
         }
         results(self.request(Request::HashKv(pb::HashKvRequest { revision: 0 }))?)?;
 
-        let handle = self.0.handle.clone();
+        let handle = self.member.handle.clone();
         let events = watch(&handle, oldest).map_err(|error| handle.fail(&error)).ok();
         results(events.clone())?;
         let capture =

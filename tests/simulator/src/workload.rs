@@ -17,6 +17,8 @@ pub struct Shape {
     /// The number of different keys.
     pub keys: usize,
     pub value_bytes_max: u64,
+    /// Whether most values repeat their first bytes, so that they can be compressed.
+    pub has_repetitions: bool,
     /// How deep transactions are nested; 0 for no nested ones.
     pub txn_depth_max: u32,
     /// How often ranges, puts, deletes, transactions, compactions and hashes occur, as weights.
@@ -25,7 +27,13 @@ pub struct Shape {
 
 impl Default for Shape {
     fn default() -> Self {
-        Self { keys: 10, value_bytes_max: 40, txn_depth_max: 2, weights: [30, 40, 10, 25, 1, 3] }
+        Self {
+            keys: 10,
+            value_bytes_max: 40,
+            has_repetitions: false,
+            txn_depth_max: 2,
+            weights: [30, 40, 10, 25, 1, 3],
+        }
     }
 }
 
@@ -91,6 +99,10 @@ impl Workload {
         let mut put = PutRequest { key: self.key(), ..PutRequest::default() };
         let len = self.rng.below(self.shape.value_bytes_max + 1);
         put.value = self.rng.bytes(usize::try_from(len).expect("a value fits in memory")).into();
+        if self.shape.has_repetitions && self.rng.percent(80) {
+            let pattern = &put.value[..put.value.len().min(20)];
+            put.value = pattern.iter().copied().cycle().take(put.value.len()).collect();
+        }
         put.prev_kv = self.rng.percent(30);
         if self.rng.percent(5) {
             put.ignore_value = true;

@@ -13,6 +13,7 @@ mod auto_compaction;
 mod buckets;
 mod closed_output;
 mod cluster;
+mod compression;
 mod conformance;
 mod connections;
 mod console;

@@ -25,7 +25,7 @@ use crate::cli::discovery::find_members;
 use crate::cli::{config_of_stopped_member, variables};
 use crate::config::{self, Config};
 use crate::member::runtime::{Setup, survivor};
-use crate::server::setup;
+use crate::server::{compression, setup};
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
@@ -147,11 +147,12 @@ fn raised(number: Result<i64, InputError>) -> Result<i64, String> {
 }
 
 /// Reads the flags of [`restore_args`].
-fn terms(args: &ArgMatches, job: &JobSettings) -> RestoreTerms {
+fn terms(args: &ArgMatches, job: &JobSettings, config: &Config) -> RestoreTerms {
     RestoreTerms {
         bump_revision: *args.get_one("bump-revision").expect("it has a default"),
         min_revision: *args.get_one("min-revision").expect("it has a default"),
         refuses_auth: job.refuses_auth,
+        compression: compression(config),
     }
 }
 
@@ -193,7 +194,7 @@ pub(super) async fn run(
     let request = RestoreRequest {
         place,
         source,
-        terms: terms(args, job),
+        terms: terms(args, job, &config),
         successor: job.successor()?,
         start_command: &start_command(args),
     };
@@ -219,11 +220,16 @@ pub(super) async fn resume(
         true => begin_attempt(&config, vec!["resume".to_owned()], chosen.is_some()).await?,
         false => RestoreAttempt::default(),
     };
+    let terms = RestoreTerms {
+        bump_revision: RESTORED_REVISIONS.into(),
+        min_revision: 0,
+        refuses_auth: job.refuses_auth,
+        compression: compression(&config),
+    };
     let request = ResumeRequest {
         backups: backups(invocation)?,
         chosen,
-        bump_revision: RESTORED_REVISIONS.into(),
-        refuses_auth: job.refuses_auth,
+        terms,
         start_command: &start_command(args),
     };
     resume::resume(&Terminal, &request, &attempt, setup_of(&config)?, report).await?;
@@ -241,7 +247,7 @@ pub(in crate::cli) async fn restore_with(
     let member = NewMember {
         host: &Terminal,
         setup: discovered_setup(config).await?,
-        terms: terms(args, &JobSettings::read(args)),
+        terms: terms(args, &JobSettings::read(args), config),
         attempt: &RestoreAttempt::default(),
     };
     member.restore_snapshot(place, &keyring, !args.get_flag(SKIP_HASH_CHECK)).await.map(drop)

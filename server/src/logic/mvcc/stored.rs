@@ -81,13 +81,22 @@ pub(crate) fn shared_key(stored: &Bytes, key_len: usize) -> Bytes {
 /// Returns the key of a stored row, sharing the row's bytes. Returns `None` if the row does not begin with a
 /// key: it is damaged, or its key is empty.
 pub(crate) fn key(stored: &Bytes) -> Option<Bytes> {
-    let mut rest: &[u8] = stored;
+    split_key(stored).map(|(key, _)| stored.slice_ref(key))
+}
+
+/// Returns the offset at which the result of [`key`] ends.
+pub(crate) fn key_end(stored: &[u8]) -> Option<usize> {
+    split_key(stored).map(|(_, after)| stored.len() - after.len())
+}
+
+/// Returns the key, and the bytes after it.
+fn split_key(mut rest: &[u8]) -> Option<(&[u8], &[u8])> {
     let (field, wire_type) = decode_key(&mut rest).ok()?;
     if field != KEY || wire_type != WireType::LengthDelimited {
         return None;
     }
     let len = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
-    Some(stored.slice_ref(rest.get(..len)?))
+    rest.split_at_checked(len)
 }
 
 /// Returns the key in a stored row, or `None` if the bytes are not a `mvccpb.KeyValue`.

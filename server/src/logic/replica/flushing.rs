@@ -14,11 +14,17 @@ use crate::logic::state_machine::{AlarmKind, FlushBatch, MetaRecords, StateMachi
 const DELETIONS_MAX: usize = 100_000;
 
 /// The state store reads each row that it deletes, and new rows wait meanwhile. A batch that deleted gigabytes would stop
-/// all writes for many seconds. So a batch deletes about so many times the bytes of its new rows, with which a compaction
-/// outruns any flood.
+/// all writes for many seconds. So a batch deletes about this many times the bytes of its new rows, with which a
+/// compaction outruns any flood.
 const DELETED_BYTES_PER_NEW_BYTE: u64 = 4;
-/// A batch may delete so many bytes even without new rows, because each transaction has a fixed cost.
+/// A batch may delete this many bytes even without new rows, because each transaction has a fixed cost.
 const DELETED_BYTES_MIN: u64 = 16 << 20;
+
+/// That fixed cost grows with the store: each flush rewrites redb's allocator state, which has 0.13 MB for each GB of the
+/// file. So a batch grows to the logical size of the store divided by this, and the allocator stays below a fifth of it.
+const STORE_BYTES_PER_BATCH_BYTE: u64 = 1024;
+/// A batch grows to at most this many times its configured size, which is 16 MiB by default.
+const SCALE_MAX: u64 = 4;
 
 /// Changed lease records that are flushed at once, which keeps the transaction short.
 const DIRTY_LEASES_MAX: usize = 50_000;
@@ -38,7 +44,12 @@ pub struct FlushLimits {
 }
 
 pub(super) struct Flushing {
+    /// The limits of a small store.
+    configured: FlushLimits,
+    /// The limits for the size that the store had at the last flush.
     limits: FlushLimits,
+    /// The most times by which a batch may grow with the memory of this member.
+    scale_max: u64,
     /// The generation of the state store. Completions of an earlier one are ignored.
     generation: u64,
     under_way: Option<UnderWay>,
@@ -59,8 +70,30 @@ struct UnderWay {
 
 impl Flushing {
     pub(super) fn new(limits: FlushLimits, generation: u64, flushed_index: u64) -> Self {
-        let (under_way, last_tick, is_requested) = (None, 0, false);
-        Self { limits, generation, under_way, last_tick, flushed_index, is_requested }
+        Self {
+            configured: limits,
+            limits,
+            scale_max: 1,
+            generation,
+            under_way: None,
+            last_tick: 0,
+            flushed_index,
+            is_requested: false,
+        }
+    }
+
+    /// Adapts the limits to the logical size of the store.
+    fn scale_to(&mut self, store_bytes: u64) {
+        let FlushLimits { batch_bytes: small_bytes, unflushed_bytes_max, .. } = self.configured;
+        let batch_bytes = (store_bytes / STORE_BYTES_PER_BATCH_BYTE)
+            .clamp(small_bytes, small_bytes.saturating_mul(self.scale_max));
+        // A larger batch takes longer, so more rows may arrive meanwhile.
+        let batches_max = unflushed_bytes_max / small_bytes.max(1);
+        self.limits = FlushLimits {
+            batch_bytes,
+            unflushed_bytes_max: unflushed_bytes_max + (batch_bytes - small_bytes) * batches_max,
+            ..self.configured
+        };
     }
 
     /// Requests a flush as soon as the current one is durable.
@@ -104,6 +137,7 @@ impl Flushing {
         view: &View,
     ) -> FlushBatch {
         progress.flush_began();
+        self.scale_to(view.sizes().total_bytes);
         let bytes_max = DELETED_BYTES_MIN.max(DELETED_BYTES_PER_NEW_BYTE * view.unflushed_bytes());
         let rows_max = view.bounds().step(DELETIONS_MAX);
         let deletions_max = view.read().deletions_within(rows_max, bytes_max);
@@ -153,6 +187,11 @@ fn meta_records(progress: &Progress, keys: &KeySpace) -> MetaRecords {
 }
 
 impl Replica {
+    /// Lets the batches of a large store grow to `scale_max` times their configured size.
+    pub(crate) fn set_flush_scale_max(&mut self, scale_max: u64) {
+        self.flushing.scale_max = scale_max.clamp(1, SCALE_MAX);
+    }
+
     /// Begins a flush of everything applied, unless one is under way. Used for an orderly stop.
     ///
     /// Returns `true` once everything applied is durable in the state store.
@@ -213,5 +252,37 @@ impl Replica {
         }
         drop(keys);
         self.release_log(effects);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_grow_with_a_large_store_as_far_as_memory_allows() {
+        let small = FlushLimits {
+            batch_bytes: 4 << 20,
+            log_bytes: 64 << 20,
+            interval_ticks: 50,
+            unflushed_bytes_max: 32 << 20,
+        };
+        for (store_gib, scale_max, expected_mib) in [
+            (0, 4, (4, 32)),
+            (4, 4, (4, 32)),
+            (10, 4, (10, 80)),
+            (30, 4, (16, 128)),
+            (30, 1, (4, 32)),
+        ] {
+            let mut flushing = Flushing { scale_max, ..Flushing::new(small, 1, 0) };
+            flushing.scale_to(100 << 30);
+            flushing.scale_to(store_gib << 30);
+            let FlushLimits { batch_bytes, unflushed_bytes_max, .. } = flushing.limits;
+            assert_eq!(
+                (batch_bytes >> 20, unflushed_bytes_max >> 20),
+                expected_mib,
+                "{store_gib} GiB"
+            );
+        }
     }
 }

@@ -10,11 +10,12 @@
 //! ```
 //!
 //! The receiver needs the entries after 1234 when it is back. So the leader keeps them meanwhile: in memory as far
-//! as they fit, and in the WAL.
+//! as they fit, and in the WAL as far as [`KeptLog`] allows.
 
 use std::collections::BTreeMap;
 
 use super::event::{Effect, Reply, RequestId};
+use super::kept_log::{Hold, KeptLog, Mark, SpaceLeft};
 use super::membership::has_caught_up;
 use super::{LogLimits, Replica};
 use crate::logic::consensus::{ConfState, Gap, GapEntries, HardState};
@@ -22,9 +23,6 @@ use crate::logic::consensus::{ConfState, Gap, GapEntries, HardState};
 /// Ticks in which a receiver has to start again with the new state, besides the time that sending took: a minute with
 /// the default tick.
 const RESTART_TICKS: u64 = 600;
-/// Meanwhile the leader keeps this share of the state's size in its WAL, even beyond `--max-wals`.
-const KEPT_SHARE: u64 = 8;
-const KEPT_BYTES_MIN: u64 = 256 << 20;
 /// A follower expects a healthy voter to lag by fewer ticks than this.
 const MARK_TICKS: u64 = 20;
 
@@ -36,16 +34,25 @@ pub(super) struct Lagging {
     mark_index: u64,
     /// The last entry that no peer needs, as far as a follower can tell.
     guessed_index: u64,
+    kept_log: KeptLog,
+    hold: Option<Hold>,
+    /// The last entry that the WAL was allowed to release.
+    released_index: u64,
 }
 
 struct Sent {
     /// The last entry in the state, or a later one that the member has since then.
     index: u64,
     begun_tick: u64,
+    state_bytes: u64,
     /// The bytes of the entries up to `index` that the leader has applied.
     index_bytes: u64,
     /// The tick until which the leader keeps the entries after `index`. `None` while the state is being sent.
     until_tick: Option<u64>,
+    /// The WAL was allowed to release the entries after `index`, so keeping later ones would not help this member.
+    is_given_up: bool,
+    /// Set while the leader reads its WAL for this member. The first read replays gigabytes, which is not the member's delay.
+    read_tick: Option<u64>,
 }
 
 impl Replica {
@@ -53,7 +60,12 @@ impl Replica {
     pub(super) fn serve_lagging(&mut self, members: Vec<u64>, effects: &mut Vec<Effect>) {
         for id in members {
             match self.consensus.open_gap(id) {
-                Some(gap) => effects.push(Effect::ReadLog(gap)),
+                Some(gap) => {
+                    if let Some(sent) = self.leadership.lagging.members.get_mut(&id) {
+                        sent.read_tick.get_or_insert(self.now_tick);
+                    }
+                    effects.push(Effect::ReadLog(gap));
+                }
                 None => self.send_state(id, effects),
             }
         }
@@ -66,6 +78,11 @@ impl Replica {
         read: Option<GapEntries>,
         effects: &mut Vec<Effect>,
     ) {
+        if let Some(sent) = self.leadership.lagging.members.get_mut(&gap.member_id)
+            && let Some(read_tick) = sent.read_tick.take()
+        {
+            sent.until_tick = sent.until_tick.map(|until| until + (self.now_tick - read_tick));
+        }
         if self.consensus.fill_gap(gap, read) {
             self.send_state(gap.member_id, effects);
         }
@@ -73,8 +90,15 @@ impl Replica {
 
     fn send_state(&mut self, to: u64, effects: &mut Vec<Effect>) {
         let (index, begun_tick) = (self.applied_index(), self.now_tick);
-        let sent =
-            Sent { index, begun_tick, index_bytes: self.progress.applied_bytes, until_tick: None };
+        let sent = Sent {
+            index,
+            begun_tick,
+            index_bytes: self.progress.applied_bytes,
+            until_tick: None,
+            state_bytes: self.sizes().total_bytes,
+            is_given_up: false,
+            read_tick: None,
+        };
         self.leadership.lagging.members.insert(to, sent);
         let capture = Box::new(self.capture());
         capture.history.mark_transfer();
@@ -153,15 +177,64 @@ impl Replica {
         }
     }
 
-    /// Returns the last entry that the WAL may release. The receiver of a state keeps no entries on a low disk.
-    pub(super) fn releasable_index(&self) -> u64 {
-        let kept_bytes = (self.sizes().total_bytes / KEPT_SHARE).max(KEPT_BYTES_MIN);
-        let is_kept = |sent: &&Sent| {
-            !self.no_space.disk_is_low
-                && self.progress.applied_bytes - sent.index_bytes <= kept_bytes
-        };
-        let needed = self.leadership.lagging.members.values().filter(is_kept);
-        needed.map(|sent| sent.index).fold(self.flushing.flushed_index(), u64::min)
+    /// Lets the WAL remove the flushed entries that no member is expected to need.
+    pub(super) fn release_log(&mut self, effects: &mut Vec<Effect>) {
+        let upto = self.releasable_index();
+        self.leadership.lagging.released_index = upto;
+        effects.push(Effect::ReleaseLog { upto });
+    }
+
+    /// Limits what lagging members cost. Call it at each tick.
+    ///
+    /// This also releases the WAL of a member that has caught up, even if no flush follows.
+    pub(crate) fn tick_kept_log(&mut self, space: SpaceLeft, effects: &mut Vec<Effect>) {
+        self.limit_hold(space);
+        self.leadership.lagging.kept_log.is_disk_tight = space.is_disk_tight;
+        let released_index = self.leadership.lagging.released_index;
+        // Before the first flush of this process, `released_index` is 0, and nothing was held back.
+        if released_index > 0 && self.releasable_index() > released_index {
+            self.release_log(effects);
+        }
+    }
+
+    /// Ends the transfers that delay a compaction, if the store's growth becomes harmful. They are repeated later.
+    fn limit_hold(&mut self, mut space: SpaceLeft) {
+        if !self.view.is_compaction_held_by_transfer() {
+            self.leadership.lagging.hold = None;
+            return;
+        }
+        // With early compaction, writes wait for the transfer instead of failing, and that module ends it.
+        space.quota_bytes = space.quota_bytes.filter(|_| self.no_space.early.is_none());
+        let store_bytes = self.sizes().total_bytes;
+        let hold = self.leadership.lagging.hold.get_or_insert_with(|| Hold::new(store_bytes));
+        if hold.is_harmful(store_bytes, space) {
+            self.view.expire_transfers();
+        }
+    }
+
+    fn releasable_index(&mut self) -> u64 {
+        let flushed_index = self.flushing.flushed_index();
+        let applied = Mark { index: self.applied_index(), bytes: self.progress.applied_bytes };
+        let state_bytes = self.sizes().total_bytes;
+        let Lagging { members, kept_log, .. } = &mut self.leadership.lagging;
+        kept_log.is_disk_tight |= self.no_space.disk_is_low;
+        kept_log.advance(applied, state_bytes);
+        if !self.consensus.is_leader() {
+            return flushed_index;
+        }
+
+        for sent in members.values_mut() {
+            let has = Mark { index: sent.index, bytes: sent.index_bytes };
+            sent.is_given_up |= !kept_log.serves_receiver(has, sent.state_bytes);
+        }
+        let of_receivers = members.values().filter(|sent| !sent.is_given_up).map(|sent| sent.index);
+        let ConfState { voters, learners } = &self.progress.conf_state;
+        let of_others = voters
+            .iter()
+            .chain(learners)
+            .filter_map(|id| self.consensus.matched_index(*id))
+            .filter(|matched_index| kept_log.serves_member(*matched_index));
+        of_receivers.chain(of_others).fold(flushed_index, u64::min)
     }
 
     fn forget_caught_up(&mut self) {
@@ -177,11 +250,13 @@ impl Replica {
                 sent.index_bytes +=
                     (applied_bytes - sent.index_bytes) / entries * (matched - sent.index);
                 (sent.index, sent.until_tick) = (matched, Some(now_tick + RESTART_TICKS));
+                // The member advances, so `--max-wals` has kept its entries.
+                sent.is_given_up = false;
             }
             let is_done = has_state && has_caught_up(matched, applied_index);
-            consensus.is_leader()
-                && !is_done
-                && sent.until_tick.is_none_or(|until| now_tick < until)
+            let is_late =
+                sent.read_tick.is_none() && sent.until_tick.is_some_and(|until| until <= now_tick);
+            consensus.is_leader() && !is_done && !is_late
         });
     }
 }

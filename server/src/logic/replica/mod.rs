@@ -29,6 +29,7 @@ mod event;
 mod flushing;
 #[cfg(feature = "simulation")]
 mod invariants;
+mod kept_log;
 mod lagging;
 mod leadership;
 mod leases;
@@ -74,6 +75,7 @@ pub use event::{
     RequestId, TimeToLive,
 };
 pub use flushing::FlushLimits;
+pub(crate) use kept_log::SpaceLeft;
 pub use leases::{LEASE_KEYS_MAX, LEASES_MAX, LeaseConfig};
 pub use membership::MembershipConfig;
 pub(crate) use only_voter::{Reverted, needs_several_voters};
@@ -461,11 +463,6 @@ impl Replica {
         } else {
             self.raise_no_space();
         }
-    }
-
-    /// Lets the log remove flushed entries, because a restart does not need them.
-    fn release_log(&self, effects: &mut Vec<Effect>) {
-        effects.push(Effect::ReleaseLog { upto: self.releasable_index() });
     }
 
     fn take_free_space(&mut self, is_low: bool, effects: &mut Vec<Effect>) {

@@ -12,6 +12,7 @@ use quorate_proto::etcdserverpb::{
     HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, StatusRequest,
     StatusResponse, TlsStatus,
 };
+use quorate_proto::member_metadata;
 use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 use tonic::{Response, Status};
@@ -103,8 +104,10 @@ impl MaintenanceService {
         metadata.contains_key(SNAPSHOT_QUEUE)
     }
 
+    /// Adds what the released `StatusResponse` has no field for.
+    ///
     /// Any user may ask for the status, but only a caller that may take a snapshot learns about the queue.
-    pub(super) fn report_snapshot_queue(
+    pub(super) fn add_status_metadata(
         &self,
         caller: &Caller,
         is_asked: bool,
@@ -115,6 +118,9 @@ impl MaintenanceService {
             && let Some(steps) = self.snapshots.queue_progress()
         {
             response.metadata_mut().insert(SNAPSHOT_QUEUE, steps.into());
+        }
+        if self.context.handle().has_compressed_store() {
+            response.metadata_mut().insert(member_metadata::COMPRESSED, 1.into());
         }
         response
     }

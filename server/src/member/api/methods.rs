@@ -183,7 +183,7 @@ methods! {
     "etcdserverpb.Maintenance": maintenance_server::Maintenance => MaintenanceService, SnapshotStream = SnapshotStream {
         Alarm, Unary, Voter, RootUnless(lists_alarms), alarm(AlarmRequest) -> AlarmResponse, held_if(lists_alarms);
         Status, Unary, AnyMember, User, status(StatusRequest) -> StatusResponse,
-            with_metadata(asks_for_snapshot_queue, report_snapshot_queue);
+            with_metadata(asks_for_snapshot_queue, add_status_metadata);
         Defragment, Unary, Voter, Root, defragment(DefragmentRequest) -> DefragmentResponse;
         Hash, Unary, Voter, Root, hash(HashRequest) -> HashResponse;
         HashKV, Unary, Voter, Root, hash_kv(HashKvRequest) -> HashKvResponse;

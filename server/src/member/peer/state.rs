@@ -26,7 +26,7 @@ use crate::member::runtime::handle::{Capture, Handle, RequestError};
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
 use crate::storage::state::{
-    Fault, Identity, ReceiveError, StateHead, StatePart, StateReceiver, StateSource,
+    Compression, Fault, Identity, ReceiveError, StateHead, StatePart, StateReceiver, StateSource,
     remove_received,
 };
 
@@ -161,6 +161,7 @@ pub struct StateStorage {
     fs: SharedFs,
     dir: PathBuf,
     identity: Identity,
+    compression: Compression,
 }
 
 impl StateStorage {
@@ -169,15 +170,28 @@ impl StateStorage {
         let identity = data_dir.identity().expect("a recovered data directory has an identity");
         let (cluster_id, incarnation) = (identity.files_cluster_id(), identity.incarnation);
         let identity = Identity { cluster_id, incarnation };
-        Self { fs: fs.clone(), dir: data_dir.snap_dir(), identity }
+        Self {
+            fs: fs.clone(),
+            dir: data_dir.snap_dir(),
+            identity,
+            compression: Compression::default(),
+        }
     }
 }
 
 #[doc(hidden)]
 impl StateStorage {
+    /// Lets each received state have the member's own compression, whatever that of its sender.
+    #[must_use]
+    pub fn with_compression(self, compression: Compression) -> Self {
+        Self { compression, ..self }
+    }
+
     /// Begins to store the state `head`.
     pub fn receiver(&self, head: &StateHead) -> Result<StateReceiver, ReceiveError> {
-        StateReceiver::create(self.fs.clone(), &self.dir, self.identity, head)
+        let mut receiver = StateReceiver::create(self.fs.clone(), &self.dir, self.identity, head)?;
+        receiver.set_compression(self.compression);
+        Ok(receiver)
     }
 
     /// Deletes the stored states.

@@ -109,6 +109,7 @@ impl Worker {
                 return;
             }
         };
+        self.handle.publish_tight_disk(space.data.is_tight() || space.log.is_tight());
         let event = Event::FreeSpace { is_low: space.is_low() };
         if space.is_low() {
             self.handle.queue().push_event(event);
@@ -232,7 +233,7 @@ impl Worker {
                 let sync_time = self.flusher.store().pacer().sync_time();
                 self.metrics.disk.commit_seconds.observe(sync_time.as_secs_f64());
                 self.metrics.disk.flush_seconds.observe(self.flush_began.elapsed().as_secs_f64());
-                self.publish_file_bytes(report.file_bytes);
+                self.publish_file(report.file_bytes);
                 self.handle.queue().push_event(Event::Flushed {
                     generation: report.generation,
                     applied_index: report.applied_index,
@@ -250,7 +251,7 @@ impl Worker {
                     bytes = report.file_bytes,
                     "returned unused space of the state store to the file system"
                 );
-                self.publish_file_bytes(report.file_bytes);
+                self.publish_file(report.file_bytes);
                 self.rewrite_done(&Ok(()));
             }
             Step::RewriteSkipped(error) => {
@@ -266,7 +267,8 @@ impl Worker {
         }
     }
 
-    fn publish_file_bytes(&self, bytes: u64) {
+    fn publish_file(&self, bytes: u64) {
+        self.handle.publish_compressed(self.flusher.store().is_compressed());
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         self.handle.status().sizes.db_file_bytes.store(bytes, Ordering::Relaxed);
     }

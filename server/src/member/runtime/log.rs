@@ -18,6 +18,10 @@ use crate::storage::data_dir::DataDir;
 use crate::storage::wal::{Position, Preparation, Spare, Wal, WalError};
 use crate::telemetry::Metrics;
 
+/// The segments that one release removes, in bytes. A leader may have kept gigabytes for a lagging member, and the kernel
+/// takes tens of milliseconds to remove one file of 64 MiB. The owner thread sends no heartbeat meanwhile.
+const RELEASED_BYTES_MAX: u64 = 128 << 20;
+
 pub(super) struct LogWriter {
     wal: Wal,
     metrics: Arc<Metrics>,
@@ -31,6 +35,8 @@ pub(super) struct LogWriter {
     slow_syncs: SlowSyncs,
     /// The comparison of disks needs a sync, even if no entry does.
     wants_probe: bool,
+    /// Set while segments with entries up to this index wait for their removal.
+    releasing_index: Option<u64>,
     /// Keeps background writes out of the way of this log's syncs.
     pub(super) pacing: Pacing,
 }
@@ -57,6 +63,7 @@ impl LogWriter {
             meter: SyncMeter::default(),
             slow_syncs: SlowSyncs::default(),
             wants_probe: false,
+            releasing_index: None,
             pacing: Pacing::default(),
         }
     }
@@ -163,9 +170,17 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Removes the segments that have only entries up to `upto`.
+    /// Removes segments that have only entries up to `upto`. If they are many, later ticks remove the rest.
     pub(super) fn release(&mut self, upto: u64, status: &LogSync) -> Result<(), RunError> {
-        Ok(status.during(Instant::now(), || self.wal.release(upto))?)
+        let count_max = (RELEASED_BYTES_MAX / self.wal.segment_bytes()).max(1) as usize;
+        let has_more = status.during(Instant::now(), || self.wal.release_some(upto, count_max))?;
+        self.releasing_index = has_more.then_some(upto);
+        Ok(())
+    }
+
+    /// Goes on with the last release. Call it at each tick.
+    pub(super) fn continue_release(&mut self, status: &LogSync) -> Result<(), RunError> {
+        self.releasing_index.map_or(Ok(()), |upto| self.release(upto, status))
     }
 
     /// Takes the result of the last [`SegmentJob`]. Returns whether the job failed because the disk is full.

@@ -100,6 +100,8 @@ pub(crate) struct AllOptions {
     pub(crate) released: Options,
     /// Set with `--quorate-compact-when-full`, if the store has a quota.
     pub(crate) space_limits: Option<SpaceLimits>,
+    /// The most times by which the batches of a large store may exceed their configured size.
+    pub(crate) flush_scale_max: u64,
 }
 
 /// A member that runs on its own threads.
@@ -289,6 +291,7 @@ pub fn assemble(
     status.cluster_id.store(setup.cluster_id, Ordering::Relaxed);
     status.member_id.store(setup.member.id, Ordering::Relaxed);
     status.sizes.db_file_bytes.store(size(store.space().file_bytes), Ordering::Relaxed);
+    handle.publish_compressed(store.is_compressed());
     status.sizes.quota_bytes.store(size(options.quota_bytes.unwrap_or(0)), Ordering::Relaxed);
     let mut log = log::LogWriter::new(wal, metrics.clone()).reporting_to(&handle);
     log.pacing = pacing::Pacing::new(store.pacer());
@@ -336,7 +339,7 @@ pub fn start(
     start_with(
         setup,
         recovered,
-        AllOptions { released: options, space_limits: None },
+        AllOptions { released: options, space_limits: None, flush_scale_max: 1 },
         metrics,
         peers,
     )
@@ -346,7 +349,7 @@ pub fn start(
 pub(crate) fn start_with(
     setup: &Setup,
     recovered: Recovered,
-    AllOptions { released: options, space_limits }: AllOptions,
+    AllOptions { released: options, space_limits, flush_scale_max }: AllOptions,
     metrics: Arc<Metrics>,
     peers: Arc<dyn PeerNetwork>,
 ) -> Result<Running, RunError> {
@@ -358,6 +361,7 @@ pub(crate) fn start_with(
     if let Some(limits) = space_limits {
         core.compact_when_full(limits);
     }
+    core.replica.set_flush_scale_max(flush_scale_max);
     let data_dir = Arc::new(data_dir);
     let flusher = FlusherThread::spawn(worker, (work, queue), data_dir.clone())?;
     let ages = AgeRecorder::start(setup.fs.clone(), data_dir.clone(), tick, &mut core.replica)

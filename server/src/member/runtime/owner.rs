@@ -302,8 +302,9 @@ impl<B: BackgroundWork> Owner<B> {
         self.replica.pause_leases(self.handle.takes_no_renewals());
         self.replica.handle(Event::Tick { elapsed_ms }, &mut self.effects)?;
         self.replica.tick_room(elapsed_ms, self.handle.tick_room(elapsed_ms));
+        self.replica.tick_kept_log(self.handle.space_left(), &mut self.effects);
         self.log.compare_disks(&mut self.replica, &self.handle, elapsed_ms);
-        Ok(())
+        self.log.continue_release(&self.handle.status().log_sync)
     }
 
     /// Stops to serve clients. `served` is the result of serving them; if it is an error, this returns it.
@@ -411,8 +412,10 @@ impl<B: BackgroundWork> Owner<B> {
         let is_lagging = self.replica.is_flusher_lagging();
         self.handle.report_flusher_lag(is_lagging);
         let awaits_compaction = self.handle.awaits_compaction(self.published.compact_finished);
+        let is_short_of_space =
+            self.replica.lacks_space() || self.handle.deletes_near_quota(self.published.sizes);
         let needs_space =
-            awaits_compaction || self.replica.lacks_space() || self.handle.view().needs_space();
+            awaits_compaction || is_short_of_space || self.handle.view().needs_space();
         // A stop first waits for the open calls, such as a defragmentation, and only then reaches this thread.
         let is_stopping = self.is_stopping || self.handle.is_leaving();
         self.log.pacing.set_urgent(is_lagging || needs_space || is_stopping);

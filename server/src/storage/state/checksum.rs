@@ -37,7 +37,7 @@ pub(super) fn verify_checksum<'a>(
     }
 }
 
-fn checksum(key: &[u8], value: &[u8]) -> u32 {
+pub(super) fn checksum(key: &[u8], value: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(key), value)
 }
 

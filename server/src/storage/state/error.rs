@@ -144,7 +144,7 @@ pub enum OpenError {
     Missing { path: PathBuf },
     /// Another version wrote the state store.
     #[error(
-        "the state store {} has format {found}, but this version only reads format {known}; start the \
+        "the state store {} has format {found}, but this version only reads formats up to {known}; start the \
          version that wrote it",
         path.display()
     )]
@@ -152,7 +152,7 @@ pub enum OpenError {
         path: PathBuf,
         /// The format of the file.
         found: u64,
-        /// The format that this version reads.
+        /// The newest format that this version reads.
         known: u64,
     },
     /// The state store belongs to another cluster or to another data dir.

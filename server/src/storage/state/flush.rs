@@ -9,10 +9,14 @@ use redb::{Durability, ReadableDatabase as _, WriteTransaction};
 use super::StateStore;
 use super::error::{Fault, FlushError, Refusal};
 use super::panics;
-use super::reader::Shared;
+use super::reader::{Shared, prefetch_deletions};
+use super::row_forms::Encoder;
 use super::tables::{self, Appended, Header};
 use crate::logic::mvcc::{Row, RowKey};
 use crate::logic::state_machine::FlushBatch;
+
+/// The deletions whose pages are read together. With rows of 30 KB, those pages take a quarter of redb's default cache.
+const PREFETCHED_ROWS: usize = 128;
 
 /// The result of a flush.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,6 +53,7 @@ pub(super) struct Running {
     batch: FlushBatch,
     rows_done: usize,
     deletions_done: usize,
+    encoder: Encoder,
     header: Header,
     written_bytes_before: u64,
 }
@@ -93,6 +98,7 @@ impl StateStore {
             batch,
             rows_done: 0,
             deletions_done: 0,
+            encoder: Encoder::new(self.compression),
             header,
             written_bytes_before: self.meter.written_bytes(),
         });
@@ -124,7 +130,7 @@ impl StateStore {
         mut running: Running,
         rows_max: usize,
     ) -> Result<FlushProgress, Appended> {
-        match running.step(rows_max) {
+        match running.step(&self.shared, rows_max) {
             Ok(true) => {
                 self.running = Some(running);
                 return Ok(FlushProgress::More);
@@ -196,21 +202,29 @@ impl StateStore {
 
 impl Running {
     /// Writes the next part of the batch. Returns false if this part was the last one.
-    fn step(&mut self, rows_max: usize) -> Result<bool, Appended> {
+    fn step(&mut self, shared: &Shared, rows_max: usize) -> Result<bool, Appended> {
         let rows = upto(&self.batch.rows, self.rows_done, rows_max);
         // A block of tombstones stands for many rows, so it ends the step.
         let rows = rows.split_inclusive(|row| row.key.is_block()).next().unwrap_or_default();
         if !rows.is_empty() {
+            let seal = &mut self.header.seal;
             self.header.live_bytes +=
-                tables::append_rows(&self.transaction, rows, &mut self.header.seal)?;
+                tables::append_rows(&self.transaction, rows, &mut self.encoder, seal)?;
+            self.header.is_compressed |= self.encoder.has_compressed();
             self.rows_done += rows.len();
             return Ok(true);
         }
         let deletions = upto(&self.batch.deletions, self.deletions_done, rows_max);
         if !deletions.is_empty() {
-            let freed_bytes =
-                tables::delete_rows(&self.transaction, deletions, &mut self.header.seal)?;
-            self.header.live_bytes = self.header.live_bytes.saturating_sub(freed_bytes);
+            for keys in deletions.chunks(PREFETCHED_ROWS) {
+                // A few deletions are not worth a second search each.
+                if keys.len() == PREFETCHED_ROWS {
+                    prefetch_deletions(shared, keys)?;
+                }
+                let freed_bytes =
+                    tables::delete_rows(&self.transaction, keys, &mut self.header.seal)?;
+                self.header.live_bytes = self.header.live_bytes.saturating_sub(freed_bytes);
+            }
             self.deletions_done += deletions.len();
             return Ok(true);
         }

@@ -21,7 +21,8 @@
 //! redb accesses the disk through [`FileSystem`](crate::storage::fs::FileSystem).
 //!
 //! A row has about 50 bytes beside key and value. A row of more than 4 KiB has a page of its own, whose length is the next
-//! power of two. So a value of 4,000 B with a key of 64 B takes 8 KiB on disk.
+//! power of two. So a value of 4,000 B with a key of 64 B takes 8 KiB on disk. With [`Compression`], long rows
+//! take less.
 
 mod backend;
 mod cached;
@@ -37,6 +38,7 @@ mod peek;
 mod readable;
 mod reader;
 mod rewrite;
+mod row_forms;
 mod runs;
 mod scrub;
 mod seal;
@@ -66,6 +68,7 @@ pub(crate) use self::peek::{peek_applied_index, peek_tables, verify_pages};
 pub use self::readable::ReadableRows;
 pub use self::reader::StoreReader;
 pub use self::rewrite::{Rewrite, RewriteProgress, RewriteReport};
+pub use self::row_forms::Compression;
 pub(crate) use self::scrub::Reading;
 pub(crate) use self::seal::RowSum;
 pub use self::tables::{Identity, check_count};
@@ -128,6 +131,7 @@ pub struct StateStore {
     fs: SharedFs,
     pacer: Arc<Pacer>,
     cache_bytes: usize,
+    compression: Compression,
     shared: Arc<Shared>,
     meter: Arc<Meter>,
     header: Header,
@@ -166,6 +170,18 @@ impl StateStore {
 
     pub fn generation(&self) -> u64 {
         self.header.generation
+    }
+
+    /// Sets the compression of later flushes and rewrites. It is off in a store that was just opened.
+    #[doc(hidden)]
+    pub fn set_compression(&mut self, compression: Compression) {
+        self.compression = compression;
+    }
+
+    /// Returns whether the file may have compressed rows, so that release 0.7 refuses it.
+    #[doc(hidden)]
+    pub fn is_compressed(&self) -> bool {
+        self.header.is_compressed
     }
 
     /// Returns whether [`StateStore::check_rows`] can verify the rows after an index file of `revision`.

@@ -14,6 +14,7 @@ use super::error::Fault;
 use super::open::remove_if_exists;
 use super::panics;
 use super::part_file::PartFile;
+use super::row_forms::{Compression, Encoder};
 use super::seal::Seal;
 use super::tables::{self, Appended, Header};
 use crate::logic::mvcc::{Row, RowKey};
@@ -34,6 +35,7 @@ pub(super) struct NewStore {
     /// `None` after the file is complete and closed.
     open: Option<(OpenDatabase, PartFile)>,
     pub(super) meter: Arc<Meter>,
+    encoder: Encoder,
     live_bytes: u64,
     /// The sums of everything that was written.
     seal: Seal,
@@ -63,10 +65,17 @@ impl NewStore {
             path: path.clone(),
             open,
             meter,
+            encoder: Encoder::default(),
             live_bytes: 0,
             seal: Seal::default(),
             synced_bytes: 0,
         })
+    }
+
+    /// Call this before the first row.
+    pub(super) fn set_compression(&mut self, compression: Compression) {
+        assert!(!self.encoder.has_compressed(), "the header would lose its mark");
+        self.encoder = Encoder::new(compression);
     }
 
     /// Adds records of the small tables, and rows that are newer than all rows before.
@@ -81,7 +90,8 @@ impl NewStore {
             let rows;
             (rows, rest) = rest.split_at(rows_of_one_commit(rest));
             let transaction = self.begin()?;
-            self.live_bytes += tables::append_rows(&transaction, rows, &mut self.seal)?;
+            self.live_bytes +=
+                tables::append_rows(&transaction, rows, &mut self.encoder, &mut self.seal)?;
             self.commit(transaction)?;
         }
         Ok(())
@@ -101,7 +111,8 @@ impl NewStore {
         records: &[TableRow],
         header: Header,
     ) -> Result<Header, Fault> {
-        let mut header = Header { live_bytes: self.live_bytes, ..header };
+        let is_compressed = self.encoder.has_compressed();
+        let mut header = Header { live_bytes: self.live_bytes, is_compressed, ..header };
         let (database, file) = self.open.take().expect("the file is completed once");
         let transaction = tables::begin(&database, Durability::Immediate)?;
         tables::write_tables(&transaction, records, &mut self.seal.records)?;

@@ -14,8 +14,8 @@ use super::error::{Fault, OpenError};
 use super::panics;
 use super::peek::verify_pages;
 use super::reader::Shared;
-use super::tables::{self, FORMAT, Header, REVISION_FIRST};
-use super::{Identity, Opened, StateStore, StoreOptions};
+use super::tables::{self, COMPRESSED_FORMAT, Header, REVISION_FIRST};
+use super::{Compression, Identity, Opened, StateStore, StoreOptions};
 use crate::logic::state_machine::TableRow;
 use crate::storage::data_dir::parent;
 use crate::storage::fs::{FileSystem, OpenMode, SharedFs};
@@ -89,6 +89,7 @@ impl StateStore {
             pacer: Arc::default(),
             cache_bytes: options.cache_bytes,
             shared: Shared::new(path.into(), database, flushed, !header.seal.is_unconfirmed),
+            compression: Compression::default(),
             meter,
             header,
             running: None,
@@ -157,7 +158,7 @@ pub(super) fn remove_if_exists(fs: &dyn FileSystem, path: &Path) -> Result<(), F
 pub(super) fn unreadable(path: &Path, fault: Fault) -> OpenError {
     let path = path.to_owned();
     match fault {
-        Fault::Format(found) => OpenError::Format { path, found, known: FORMAT },
+        Fault::Format(found) => OpenError::Format { path, found, known: COMPRESSED_FORMAT },
         fault => OpenError::Failed { path, action: "open", fault },
     }
 }

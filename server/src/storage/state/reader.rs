@@ -19,10 +19,10 @@ use redb::{Database, OwnedRange, ReadableTable};
 
 use super::backend::OpenDatabase;
 use super::cached::{prefetch, unless_cold, without_waiting};
-use super::checksum::verify_checksum;
 use super::error::Fault;
 use super::leaf::reading_rows;
 use super::panics::{self, FileScope};
+use super::row_forms::decode;
 use super::runs::{Skipped, runs, worth_a_walk};
 use super::tables::{REVISION_FIRST, RowTable, open_rows, row_key};
 use crate::logic::mvcc::{Revision, Row, RowKey, Rows, RowsError, ScanBounds};
@@ -201,7 +201,7 @@ impl StoreReader {
             let pair = ReadableTable::range(&table, ..key.as_bytes())?.next_back();
             let Some((key, raw)) = pair.transpose()? else { return Ok(None) };
             let key = row_key(key.value())?;
-            stored(&key, raw.value()).map(|_| Some(key.revision()))
+            decode(&key, raw.value()).map(|_| Some(key.revision()))
         });
         found.ok().flatten()
     }
@@ -313,7 +313,7 @@ impl Scan {
         while rows < bounds.rows_max && bytes < bounds.bytes_max {
             let Some((key, raw)) = self.0.next().transpose()? else { return Ok(false) };
             let key = row_key(key.value())?;
-            let stored = match stored(&key, raw.value()) {
+            let stored = match decode(&key, raw.value()) {
                 Ok(stored) => stored,
                 Err(fault) => {
                     on_damage(&key, raw.value(), fault)?;
@@ -367,6 +367,20 @@ fn prefetch_rows(table: &RowTable, revisions: &[Revision]) -> Result<(), Fault> 
     })
 }
 
+/// Brings the pages of rows into memory before a flush deletes them, unless the last row is there already.
+/// The first row would mislead, because the previous deletions have read the leaf after their own.
+///
+/// redb reads each row that it deletes, one after the other. On a network disk, that would be slower than the writes.
+pub(super) fn prefetch_deletions(shared: &Shared, keys: &[RowKey]) -> Result<(), Fault> {
+    // Only the thread of the flush takes the write side of this lock, so no reader waits behind this one.
+    let flushed = shared.flushed.read();
+    let (Some(table), Some(last)) = (flushed.as_ref(), keys.last()) else { return Ok(()) };
+    let touch = |key: &RowKey| Ok(ReadableTable::get(table, key.as_bytes()).map(drop)?);
+    panics::lookup(|| {
+        reading_rows(|| unless_cold(|| touch(last)).unwrap_or_else(|| prefetch(keys, touch)))
+    })
+}
+
 /// Reads neighbouring rows with one walk over the leaves of the tree, and other rows with one search each.
 fn get_ascending(
     table: &RowTable,
@@ -391,7 +405,7 @@ fn search(
     for &revision in run {
         let key = RowKey::new(revision, false);
         match ReadableTable::get(table, key.as_bytes())? {
-            Some(raw) => out.push(stored(&key, raw.value())?),
+            Some(raw) => out.push(decode(&key, raw.value())?),
             None => return Ok(Some(revision)),
         }
     }
@@ -419,7 +433,7 @@ fn walk(
             if sought.as_bytes() != key.value() {
                 break;
             }
-            out.push(stored(&sought, raw.value())?);
+            out.push(decode(&sought, raw.value())?);
             found += 1;
         }
         if found == found_before {
@@ -430,10 +444,4 @@ fn walk(
         }
     }
     Ok(run.get(found).copied())
-}
-
-/// Verifies a value and copies it. This is the only copy of the bytes in redb's page.
-fn stored(key: &RowKey, raw: &[u8]) -> Result<Bytes, Fault> {
-    let stored = verify_checksum(key.as_bytes(), raw, || format!("row {key:?}"))?;
-    Ok(Bytes::copy_from_slice(stored))
 }

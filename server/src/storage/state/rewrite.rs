@@ -11,6 +11,9 @@
 //!
 //! The copy is used only after it is complete, synced and renamed. So after a crash, the store has either the
 //! old file or the new file. Both have the same rows and the same generation.
+//!
+//! The copy follows the store's present setting for compression. So a rewrite also compresses the older rows, or returns a
+//! compressed store to the format that release 0.7 reads.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -75,11 +78,24 @@ fn left_bytes_min(space: FreeSpace) -> u64 {
     if space.is_low() { LEFT_BYTES_MIN } else { space.low_bytes() }
 }
 
+/// Returns the disk space that a copy of the store may take. `plain_bytes` is the logical size of its rows.
+fn copy_bytes(store: &StateStore, plain_bytes: u64) -> u64 {
+    let live_bytes = store.space().live_bytes;
+    let decompresses = store.is_compressed() && !store.compression.is_on();
+    // The page of a plain row can be twice as long as that row.
+    if decompresses { live_bytes.max(2 * plain_bytes) } else { live_bytes }
+}
+
 impl Rewrite {
     /// Returns whether the disk has space for a copy of the live rows.
     pub fn has_space(store: &StateStore) -> bool {
-        let fits =
-            |space: FreeSpace| space.free_bytes >= store.space().live_bytes + left_bytes_min(space);
+        Self::has_space_for(store, 0)
+    }
+
+    /// As [`Rewrite::has_space`], also for a copy that decompresses rows. `plain_bytes` is their logical size.
+    pub(crate) fn has_space_for(store: &StateStore, plain_bytes: u64) -> bool {
+        let copy_bytes = copy_bytes(store, plain_bytes);
+        let fits = |space: FreeSpace| space.free_bytes >= copy_bytes + left_bytes_min(space);
         store.fs.free_space(parent(store.path())).is_ok_and(fits)
     }
 
@@ -89,6 +105,14 @@ impl Rewrite {
     /// [`RewriteError::Busy`] if another rewrite is running. [`RewriteError::NoSpace`] or
     /// [`RewriteError::Copy`] if the copy cannot be made. The store keeps its old file in all cases.
     pub fn begin(store: &mut StateStore) -> Result<Self, RewriteError> {
+        Self::begin_for(store, 0)
+    }
+
+    /// As [`Rewrite::begin`], with the `plain_bytes` of [`Rewrite::has_space_for`].
+    pub(crate) fn begin_for(
+        store: &mut StateStore,
+        plain_bytes: u64,
+    ) -> Result<Self, RewriteError> {
         let path = store.path().to_owned();
         let part: Arc<Path> = part_path(&path).into();
         let _scope = panics::enter(&part);
@@ -99,12 +123,13 @@ impl Rewrite {
         let space =
             store.fs.free_space(parent(&path)).map_err(|error| copy_failed(error.into()))?;
         let left_bytes_min = left_bytes_min(space);
-        let needed_bytes = store.space().live_bytes + left_bytes_min;
+        let needed_bytes = copy_bytes(store, plain_bytes) + left_bytes_min;
         if space.free_bytes < needed_bytes {
             let free_bytes = space.free_bytes;
             return Err(RewriteError::NoSpace { path, needed_bytes, free_bytes });
         }
-        let copy = NewStore::create(&store.fs, &part, &store.header).map_err(copy_failed)?;
+        let mut copy = NewStore::create(&store.fs, &part, &store.header).map_err(copy_failed)?;
+        copy.set_compression(store.compression);
         let deleted = Arc::new(Mutex::new(Vec::new()));
         store.rewrite = Arc::downgrade(&deleted);
         Ok(Self {

@@ -6,7 +6,8 @@
 //! meta, members…   key -> value, raw         the small tables of the state machine
 //! ```
 //!
-//! `raw` values are values with a checksum, as the module `checksum` writes them.
+//! `raw` values are values with a checksum, as the module `checksum` writes them. A row may also be compressed: see
+//! `row_forms`.
 
 use std::ops::Bound;
 
@@ -19,15 +20,18 @@ use redb::{
 use super::checksum::{CHECKSUM_BYTES, add_checksum, verify_checksum};
 use super::error::{Fault, Refusal};
 use super::panics;
+use super::row_forms::Encoder;
 use super::runs::{Skipped, runs, worth_a_walk};
 use super::seal::{self, RecordSums, Seal};
 use super::search::{check_found, check_path};
 use crate::logic::mvcc::{Row, RowKey, stable_hash};
 use crate::logic::state_machine::{Table, TableRow};
 
-/// The only format that this version reads and writes. Format 1 had no checksums of values, and no release used
-/// it.
-pub(super) const FORMAT: u64 = 2;
+/// The format of a store whose rows are all plain, which every release reads. Format 1 had no checksums of values, and no
+/// release used it.
+const PLAIN_FORMAT: u64 = 2;
+/// The format of a store that may have compressed rows. Release 0.7 refuses such a store, and leaves it as it is.
+pub(super) const COMPRESSED_FORMAT: u64 = 3;
 
 /// The minimum size of the live rows from which their density can be estimated, in bytes.
 const DENSE_BYTES_MIN: u64 = 16 << 20;
@@ -68,7 +72,7 @@ pub(super) struct Header {
     pub(super) generation: u64,
     pub(super) applied_index: u64,
     pub(super) revision: i64,
-    /// The disk space that the live rows should need, according to [`row_cost_bytes`].
+    /// The disk space that the live rows should need, according to [`pair_cost_bytes`].
     pub(super) live_bytes: u64,
     /// The disk space of the file and of its rows after the last rewrite, or 0 if there was none.
     pub(super) dense_file_bytes: u64,
@@ -76,6 +80,9 @@ pub(super) struct Header {
     pub(super) seal: Seal,
     /// Whether `seal` covers all rows. Otherwise it is not written.
     pub(super) is_sealed: bool,
+    /// Set in the transaction of the first compressed row, because an older release would take that row for damage. Only
+    /// a new file loses this mark.
+    pub(super) is_compressed: bool,
 }
 
 impl Header {
@@ -89,7 +96,7 @@ impl Header {
                 .ok_or_else(|| Fault::Damaged(format!("the header has no {name}")))
         };
         let format = number("format")?;
-        if format != FORMAT {
+        if ![PLAIN_FORMAT, COMPRESSED_FORMAT].contains(&format) {
             return Err(Fault::Format(format));
         }
         let revision = i64::try_from(number("revision")?)
@@ -107,6 +114,7 @@ impl Header {
             live_bytes: number("live_bytes")?,
             dense_file_bytes: number("dense_file_bytes")?,
             dense_live_bytes: number("dense_live_bytes")?,
+            is_compressed: format == COMPRESSED_FORMAT,
             ..Self::default()
         };
         if number(CHECKSUM)? != header.checksum() {
@@ -179,7 +187,7 @@ impl Header {
 
     fn numbers(&self) -> [(&'static str, u64); 9] {
         [
-            ("format", FORMAT),
+            ("format", if self.is_compressed { COMPRESSED_FORMAT } else { PLAIN_FORMAT }),
             ("cluster_id", self.identity.cluster_id),
             ("incarnation", self.identity.incarnation),
             ("generation", self.generation),
@@ -261,17 +269,18 @@ pub(super) fn begin(
 pub(super) fn append_rows(
     transaction: &WriteTransaction,
     rows: &[Row],
+    encoder: &mut Encoder,
     seal: &mut Seal,
 ) -> Result<u64, Appended> {
     let mut table = transaction.open_table(REVISIONS).map_err(Fault::from)?;
     let mut cursor = table.upper_bound_mut(Bound::<&[u8]>::Unbounded).map_err(Fault::from)?;
     let mut cost_bytes = 0;
-    let mut buffer = Vec::new();
     for row in rows.iter().flat_map(Row::unpacked) {
         seal.add_row(&row.key);
         let key = row.key.as_bytes();
-        match cursor.insert_before(key, add_checksum(key, &row.stored, &mut buffer)) {
-            Ok(()) => cost_bytes += row_cost_bytes(&row.key, row.stored.len()),
+        let raw = encoder.encode(&row);
+        match cursor.insert_before(key, raw) {
+            Ok(()) => cost_bytes += pair_cost_bytes(key.len() + raw.len()),
             Err(redb::CursorError::UnorderedKey) => {
                 return Err(Appended::Refused(Refusal::Row(row.key)));
             }
@@ -484,13 +493,13 @@ fn small(table: Table) -> TableDefinition<'static, &'static [u8], &'static [u8]>
     TableDefinition::new(table.name())
 }
 
-/// Returns the disk space of a row in a file that was written in order, in bytes. A short row takes its share
+/// Returns the disk space of a plain row in a file that was written in order, in bytes. A short row takes its share
 /// of a full leaf. A long row has its own pages, and redb rounds their number up to a power of two.
 pub(super) fn row_cost_bytes(key: &RowKey, stored_bytes: usize) -> u64 {
     pair_cost_bytes(key.as_bytes().len() + stored_bytes + CHECKSUM_BYTES)
 }
 
-fn pair_cost_bytes(pair_bytes: usize) -> u64 {
+pub(super) fn pair_cost_bytes(pair_bytes: usize) -> u64 {
     let pair_bytes = pair_bytes as u64 + PAIR_BYTES;
     match (PAGE_BYTES - LEAF_BYTES) / pair_bytes {
         0 => {

@@ -14,6 +14,7 @@ use crate::logic::state_machine::{FlushBatch, Table, TableRow};
 use crate::storage::tests::test_fs::{Failure, Survivors, TestFs};
 
 mod cached;
+mod compression;
 mod received_index;
 mod refusals;
 mod seals;

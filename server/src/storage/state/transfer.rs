@@ -23,6 +23,7 @@ use super::error::{Fault, Refusal};
 use super::new_store::NewStore;
 use super::open::remove_if_exists;
 use super::panics;
+use super::row_forms::Compression;
 use super::tables::{Appended, Header, Identity};
 use crate::logic::consensus::ConfState;
 use crate::logic::mvcc::read::{History, HistoryRead, ReadError};
@@ -213,6 +214,11 @@ impl StateReceiver {
     /// Lets the file fill the disk. Use this only if no member runs on the data directory.
     pub(crate) fn use_all_space(&mut self) {
         self.keeps_reserve = false;
+    }
+
+    /// Call this before the first part. The checks of free space still assume plain rows, because values may be encrypted.
+    pub(crate) fn set_compression(&mut self, compression: Compression) {
+        self.new.set_compression(compression);
     }
 
     /// Lets the key index for the first start take a quarter of `free_bytes` of memory.

@@ -24,7 +24,8 @@ use crate::storage::fs::SharedFs;
 
 /// A batch ends with the entry that reaches this many bytes, or a quarter of a segment.
 const BATCH_BYTES: u64 = 2 << 20;
-/// A member that lags by more gets a state snapshot. Batches might never reach a leader that goes on writing.
+/// A member that lags by more, beside twice the size of the state, gets a state snapshot. Batches might never reach a
+/// leader that goes on writing.
 const EXCERPT_BYTES_MAX: u64 = 1 << 30;
 
 /// The segments that may have the entries after an index, as far as they were written at one moment.
@@ -62,8 +63,19 @@ impl Wal {
     ///
     /// Returns `None` if the segment of the entry at `after` was removed, or lies too far back.
     pub fn excerpt(&self, after: u64, committed: Position) -> Option<Excerpt> {
+        self.excerpt_for(after, committed, 0)
+    }
+
+    /// As [`Wal::excerpt`], for a store of `state_bytes`. The transfer of a large state leaves its receiver gigabytes behind,
+    /// and a compaction may have halved the state since.
+    pub(crate) fn excerpt_for(
+        &self,
+        after: u64,
+        committed: Position,
+        state_bytes: u64,
+    ) -> Option<Excerpt> {
         let first = self.segments.iter().rposition(|segment| segment.index <= after)?;
-        if (self.segments.len() - first) as u64 * self.segment_bytes() > EXCERPT_BYTES_MAX {
+        if is_too_far((self.segments.len() - first) as u64 * self.segment_bytes(), state_bytes) {
             return None;
         }
         let segments: Vec<_> = self.segments.range(first..).cloned().collect();
@@ -73,6 +85,10 @@ impl Wal {
         let batch_bytes = BATCH_BYTES.min(self.segment_bytes() / 4);
         is_complete.then_some(Excerpt { fs, segments, end, after, committed, batch_bytes })
     }
+}
+
+fn is_too_far(lag_bytes: u64, state_bytes: u64) -> bool {
+    lag_bytes > EXCERPT_BYTES_MAX + 2 * state_bytes
 }
 
 impl Excerpt {
@@ -167,5 +183,15 @@ impl Excerpt {
             }
         }
         Ok(mark)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn receiver_of_a_large_state_gets_the_entries_of_its_transfer() {
+        const GIB: u64 = 1 << 30;
+        assert!(!super::is_too_far(30 * GIB, 30 * GIB) && !super::is_too_far(30 * GIB, 15 * GIB));
+        assert!(super::is_too_far(2 * GIB, GIB / 10));
     }
 }

@@ -502,16 +502,26 @@ impl Wal {
     /// # Errors
     /// The process must end, because the log accepts no further call.
     pub fn release(&mut self, upto_index: u64) -> Result<(), WalError> {
+        self.release_some(upto_index, usize::MAX).map(drop)
+    }
+
+    /// As [`Wal::release`], but removes at most `count_max` segments. Returns whether more can be removed.
+    pub(crate) fn release_some(
+        &mut self,
+        upto_index: u64,
+        count_max: usize,
+    ) -> Result<bool, WalError> {
         self.guarded(|wal| {
             let needed = wal.segments.iter().rposition(|segment| segment.index <= upto_index);
-            let Some(unneeded @ 1..) = needed else { return Ok(()) };
+            let Some(unneeded @ 1..) = needed else { return Ok(false) };
             let space = wal.fs.free_space(&wal.dir);
             let kept = match wal.segments_max {
                 _ if space.map_err(WalError::io("measure free space in", &wal.dir))?.is_low() => 1,
                 0 => usize::MAX,
                 segments_max => segments_max,
             };
-            let released = unneeded.min(wal.segments.len().saturating_sub(kept));
+            let releasable = unneeded.min(wal.segments.len().saturating_sub(kept));
+            let released = releasable.min(count_max);
             for _ in 0..released {
                 let segment = wal.segments.pop_front().expect("the last segment is never released");
                 wal.reuse_or_remove(&segment.path)?;
@@ -519,7 +529,7 @@ impl Wal {
             if released > 0 {
                 wal.fs.sync_dir(&wal.dir).map_err(WalError::io("sync", &wal.dir))?;
             }
-            Ok(())
+            Ok(released < releasable)
         })
     }
 

@@ -23,7 +23,9 @@ use crate::storage::data_dir::{BlankDir, DataDir, Identity, USERS_LEVEL};
 use crate::storage::etcd::{read_users, read_value, without_checkpoint};
 use crate::storage::fs::SharedFs;
 use crate::storage::index_file;
-use crate::storage::state::{self, Fault, ReceiveError, StateHead, StatePart, StateReceiver};
+use crate::storage::state::{
+    self, Compression, Fault, ReceiveError, StateHead, StatePart, StateReceiver,
+};
 use crate::storage::wal::{Metadata, Position, Wal};
 
 /// Rows that are written at once, and the bytes at which fewer rows are enough.
@@ -76,6 +78,7 @@ pub(crate) struct RestoreTerms {
     /// Raises the revision at least to this one, as a bump does.
     pub(crate) min_revision: i64,
     pub(crate) refuses_auth: bool,
+    pub(crate) compression: Compression,
 }
 
 impl From<RestoreOptions> for RestoreTerms {
@@ -220,7 +223,13 @@ pub(crate) fn restore_nothing(
     terms: RestoreTerms,
 ) -> Result<Restored, BackupRestoreError> {
     check_empty(setup)?;
-    let extent = Extent { revision: 1, compact_scheduled: -1, compact_finished: -1, size_bytes: 0 };
+    let extent = Extent {
+        revision: 1,
+        compact_scheduled: -1,
+        compact_finished: -1,
+        size_bytes: 0,
+        compression: terms.compression,
+    };
     create_member(setup, AuthStore::default(), extent.bumped(terms), |_, _| Ok(0))
 }
 
@@ -301,9 +310,15 @@ impl<'a> Contents<'a> {
         let last = image.last_key("key")?;
         let last = last.map(|key| revision_of(image, &key)).transpose()?;
         let revision = last.map_or(1, |key| key.revision().main).max(compact_scheduled);
-        let extent =
-            Extent { revision, compact_scheduled, compact_finished, size_bytes: image.bytes() };
-        Ok(Self { image, extent: extent.bumped(options), keeps_checkpoints: true })
+        let terms = options.into();
+        let extent = Extent {
+            revision,
+            compact_scheduled,
+            compact_finished,
+            size_bytes: image.bytes(),
+            compression: terms.compression,
+        };
+        Ok(Self { image, extent: extent.bumped(terms), keeps_checkpoints: true })
     }
 
     /// Creates the state store, with the records of `inventory`. Also returns the description for [`restored_from`].
@@ -330,13 +345,14 @@ impl<'a> Contents<'a> {
     }
 }
 
-/// The revisions and the size of a restored state.
+/// The revisions, the size and the compression of a restored state.
 #[derive(Clone, Copy)]
 pub(super) struct Extent {
     pub(super) revision: i64,
     pub(super) compact_scheduled: i64,
     pub(super) compact_finished: i64,
     pub(super) size_bytes: u64,
+    pub(super) compression: Compression,
 }
 
 impl Extent {
@@ -358,7 +374,7 @@ impl Extent {
         inventory: &Inventory,
         fill: impl FnOnce(&mut StateReceiver, &mut Checksum) -> Result<u64, BackupRestoreError>,
     ) -> Result<(Restored, String), BackupRestoreError> {
-        let Self { revision, compact_scheduled, compact_finished, size_bytes } = self;
+        let Self { revision, compact_scheduled, compact_finished, size_bytes, compression } = self;
         let head = StateHead {
             index: inventory.applied_index,
             term: inventory.applied_term,
@@ -371,6 +387,7 @@ impl Extent {
             (data_dir.snap_dir(), state::Identity { cluster_id, incarnation });
         let mut receiver = StateReceiver::create(fs.clone(), &snap_dir, of_store, &head)?;
         receiver.use_all_space();
+        receiver.set_compression(compression);
         receiver.set_free_memory(process_memory::free_bytes(process_memory::limit_bytes()));
         let records = inventory.to_rows(compact_scheduled, compact_finished);
         receiver.append(&StatePart { records, rows: Vec::new() })?;

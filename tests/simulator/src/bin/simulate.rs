@@ -92,6 +92,9 @@ struct Arguments {
     /// Run the scenario of all faults together. It needs at least three members
     #[arg(long, group = "scenario")]
     mixed: bool,
+    /// Let the members of `--damage`, `--sweep` or `--mixed` compress their rows
+    #[arg(long)]
+    compress: bool,
     /// Start new seeds for this long
     #[arg(long, value_name = "SECONDS", conflicts_with_all = ["seeds", "seed", "mutants"])]
     seconds: Option<u64>,
@@ -124,6 +127,7 @@ struct Simulation {
     sizes: Vec<u64>,
     /// The option that selects the scenario, after a space.
     option: &'static str,
+    compresses: bool,
 }
 
 impl Simulation {
@@ -143,7 +147,12 @@ impl Simulation {
             [1] => (single_member::SCENARIO, ""),
             _ => (cluster::SCENARIO, ""),
         };
-        Self { scenario, sizes, option }
+        Self { scenario, sizes, option, compresses: arguments.compress }
+    }
+
+    /// Returns the options that select this simulation, after a space.
+    fn options(&self) -> String {
+        format!("{}{}", self.option, if self.compresses { " --compress" } else { "" })
     }
 
     fn size(&self, seed: u64) -> u64 {
@@ -151,7 +160,10 @@ impl Simulation {
     }
 
     fn run_seed(&self, seed: u64, options: Options) -> SeedReport {
-        (self.scenario.run_seed)(seed, &Options { members: self.size(seed), ..options })
+        (self.scenario.run_seed)(
+            seed,
+            &Options { members: self.size(seed), compresses: self.compresses, ..options },
+        )
     }
 }
 
@@ -166,6 +178,11 @@ fn main() -> anyhow::Result<ExitCode> {
         has_majority_to_lose || !needs_majority.contains(&true),
         "{} needs --members 3 or more",
         simulation.option.trim()
+    );
+    let can_compress = arguments.damage || arguments.sweep || arguments.mixed;
+    anyhow::ensure!(
+        can_compress || !arguments.compress,
+        "--compress needs --damage, --sweep or --mixed"
     );
     let has_passed = match arguments.seed {
         _ if arguments.mutants => run_mutants()?,
@@ -209,7 +226,7 @@ impl Simulation {
             "--seed",
             &seed.to_string(),
         ]);
-        child::report_of(command.args(self.option.split_whitespace()), SEED_TIME_MAX)
+        child::report_of(command.args(self.options().split_whitespace()), SEED_TIME_MAX)
     }
 
     fn run_many(&self, arguments: &Arguments) -> bool {
@@ -272,7 +289,7 @@ impl Simulation {
         }
         for (seed, failure) in &summary.failures {
             let size = self.size(*seed);
-            let option = self.option;
+            let option = self.options();
             println!("\nseed {seed} {failure}");
             println!("{}\n{}", failure.text, failure.trace);
             println!("replay it with: simulate --members {size}{option} --seed {seed} --trace");

@@ -44,7 +44,13 @@ impl TrafficPlan {
         let weights = [25, 40, 12, 25, *rng.pick(&[2, 6]), 4];
         let value_bytes_max = *rng.pick(&[40, 300]);
         Self {
-            shape: Shape { keys, value_bytes_max, txn_depth_max: 2, weights },
+            shape: Shape {
+                keys,
+                value_bytes_max,
+                has_repetitions: false,
+                txn_depth_max: 2,
+                weights,
+            },
             clients: *rng.pick(&[1, 3, 6]),
             lease_percent: *rng.pick(&[0, 10, 25]),
             defragment_one_in: 60,

@@ -69,6 +69,10 @@ pub(super) fn play_with_damage(
     for member in plan.members.iter_mut().filter(|_| hits_majority) {
         member.store.segments_max = 0;
     }
+    plan.traffic.shape.has_repetitions = options.compresses;
+    for member in &mut plan.members {
+        member.store.compresses = options.compresses;
+    }
     let others = plan.members.len() - 1;
     let mut run = Run::new(plan, rng, options.echo);
     let result = run.form().and_then(|()| {

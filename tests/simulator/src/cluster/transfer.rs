@@ -148,7 +148,7 @@ impl Transfer {
 }
 
 pub(super) fn storage(node: &Node, data_dir: &DataDir) -> StateStorage {
-    StateStorage::new(&node.disk().shared(), data_dir)
+    StateStorage::new(&node.disk().shared(), data_dir).with_compression(node.member.compression())
 }
 
 /// Reads the next part of a state, and reports damage as the server does.

@@ -41,6 +41,8 @@ pub(crate) struct StorePlan {
     pub(crate) cache_bytes: usize,
     /// The log bytes after which the member writes the next index file.
     pub(crate) index_file_interval_bytes: u64,
+    /// Whether most starts have `--quorate-compress`.
+    pub(crate) compresses: bool,
 }
 
 impl MemberPlan {
@@ -124,6 +126,7 @@ impl StorePlan {
             segments_max: *rng.pick(&[1, 2, 5]),
             cache_bytes: *rng.pick(&[4 << 10, 1 << 20]),
             index_file_interval_bytes: *rng.pick(&[2000, 10_000, 1 << 20]),
+            compresses: false,
         }
     }
 }

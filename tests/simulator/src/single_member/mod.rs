@@ -39,7 +39,13 @@ impl Plan {
         let weights = [10, 50, 12, 20, 10, 2];
         Self {
             traffic: TrafficPlan {
-                shape: Shape { keys: 8, value_bytes_max: 200, txn_depth_max: 1, weights },
+                shape: Shape {
+                    keys: 8,
+                    value_bytes_max: 200,
+                    has_repetitions: false,
+                    txn_depth_max: 1,
+                    weights,
+                },
                 clients: 2,
                 lease_percent: 12,
                 defragment_one_in: 1000,

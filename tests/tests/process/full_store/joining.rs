@@ -10,7 +10,7 @@ use quorate_harness::blocking::Client;
 use quorate_harness::load::connect;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::links::Shape;
-use quorate_harness::process::{Ports, Server};
+use quorate_harness::process::{Ports, Program, Server};
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_proto::etcdserverpb::{
@@ -23,6 +23,7 @@ use tonic::transport::Channel;
 
 use super::{
     QUOTA_BYTES, VALUE_BYTES, WRITES_PER_QUOTA, assert_never_alarmed, put, rewrite, with_setting,
+    without_setting,
 };
 use crate::archive::fixture::eventually;
 use crate::{Outcome, runtime};
@@ -37,16 +38,21 @@ struct Joining {
     /// The leader comes first.
     urls: Vec<String>,
     learner: Server,
-    _relay: Runtime,
+    relay: Runtime,
 }
 
 impl Joining {
     fn start(bytes_per_second: u64) -> Result<Self> {
-        let program = with_setting().with(&["--strict-reconfig-check=false"]);
+        Self::start_with(with_setting(), 88, bytes_per_second)
+    }
+
+    /// The history takes `percent` of the quota.
+    fn start_with(program: Program, percent: usize, bytes_per_second: u64) -> Result<Self> {
+        let program = program.with(&["--strict-reconfig-check=false"]);
         let cluster = Cluster::start_direct(&program, 3)?;
         let leader = cluster.leader()?;
         let urls = cluster.urls_from_leader()?;
-        rewrite(&Client::open(&urls[0])?, WRITES_PER_QUOTA * 88 / 100)?;
+        rewrite(&Client::open(&urls[0])?, WRITES_PER_QUOTA * percent / 100)?;
 
         let ports = Ports::free()?;
         let relay =
@@ -68,7 +74,7 @@ impl Joining {
         ]);
         let mut learner = Server::spawn(&learner, ports)?;
         learner.wait_log("receiving a state snapshot", DEADLINE)?;
-        Ok(Self { cluster, leader, urls, learner, _relay: relay })
+        Ok(Self { cluster, leader, urls, learner, relay })
     }
 
     fn leader_has_logged(&self, text: &str) -> bool {
@@ -138,6 +144,22 @@ fn flood_of_small_writes_cuts_the_transfer_off() -> Outcome {
     })?;
     assert!(!it.leader_has_logged("sent a state snapshot"));
     assert_never_alarmed(&it.cluster);
+    Ok(())
+}
+
+/// The client compacts after each write, so only the transfer keeps any history.
+#[test]
+fn receiver_slower_than_the_writes_raises_no_alarm_without_the_setting() -> Outcome {
+    let it = Joining::start_with(without_setting(), 30, 100_000)?;
+    let client = Client::open(&it.urls[0])?;
+    let mut pace = it.relay.block_on(async { tokio::time::interval(PACE) });
+    for _ in 0..WRITES_PER_QUOTA * 5 / 2 {
+        it.relay.block_on(pace.tick());
+        let revision = client.put("flood", vec![b'v'; VALUE_BYTES / 2])?;
+        client.compact(revision, false)?;
+    }
+    assert_never_alarmed(&it.cluster);
+    assert_eq!(it.cluster.leader()?, it.leader);
     Ok(())
 }
 

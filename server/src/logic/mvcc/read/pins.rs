@@ -18,7 +18,8 @@
 //! Other watchers have [`FULL_STALL_MS_MAX`] while a write waits. A cleanup puts nothing, and so ends no watch early.
 //!
 //! With `--quorate-compact-when-full`, a write waits for free space and is not refused. Each watcher then has those
-//! [`FULL_STALL_MS_MAX`], and `replica/early_compaction.rs` also limits state transfers.
+//! [`FULL_STALL_MS_MAX`], and `replica/early_compaction.rs` also limits state transfers. Without that setting,
+//! `replica/kept_log.rs` does.
 //!
 //! A client may also wait for the compaction, in `compact --physical` or `defrag`. A watcher that has stopped reading must not
 //! fail that call, so its pin then expires after [`AWAITED_STALL_MS_MAX`]. The watcher is cancelled as compacted, and its client

@@ -16,6 +16,8 @@ struct Cluster {
     last_request: u64,
     /// The reports of flushes, with their members. A flush ends only if a test passes on its report.
     flushes: Vec<(u64, Event)>,
+    /// The last entry that the WAL of each member may release.
+    released: BTreeMap<u64, u64>,
 }
 
 fn member(id: u64) -> Member {
@@ -65,7 +67,14 @@ impl Cluster {
         let initial: Vec<u64> = (1..=size).collect();
         let replicas = initial.iter().map(|&id| (id, replica(id, &initial))).collect();
         let (down, replies) = (BTreeSet::new(), BTreeMap::new());
-        let mut cluster = Self { replicas, down, replies, last_request: 0, flushes: Vec::new() };
+        let mut cluster = Self {
+            replicas,
+            down,
+            replies,
+            last_request: 0,
+            flushes: Vec::new(),
+            released: BTreeMap::new(),
+        };
         for id in initial {
             cluster.connect(id, true);
         }
@@ -129,6 +138,9 @@ impl Cluster {
                     self.handle(from, Event::Persisted { sync });
                 }
                 Effect::Reply { id, reply } => drop(self.replies.insert(id.0, reply)),
+                // These members have no WAL, so a lagging member needs a state.
+                Effect::ReadLog(gap) => self.handle(from, Event::LogRead { gap, read: None }),
+                Effect::ReleaseLog { upto } => drop(self.released.insert(from, upto)),
                 Effect::Flush(FlushBatch { generation, applied_index, .. }) => {
                     self.flushes.push((from, Event::Flushed { generation, applied_index }));
                 }
@@ -446,4 +458,45 @@ fn vote_request_ends_only_a_member_that_has_lost_the_promotion() {
 #[test]
 fn starting_member_knows_its_voters_before_the_replay() {
     assert_eq!(replica(2, &[1, 2, 3]).committed_voters(), [1, 2, 3]);
+}
+
+/// The receiver never answers, which is the extreme case of one that is slower than the writes.
+#[test]
+fn leader_keeps_its_wal_for_a_receiver_until_its_disk_is_tight() {
+    let mut cluster = Cluster::healthy(3);
+    assert_eq!(cluster.change(ConfChangeKind::Add, learner(4)), Ok(4));
+    let leader = cluster.leader();
+    let applied_index = |cluster: &Cluster| cluster.replicas[&leader].applied_index();
+    let write = |cluster: &mut Cluster, id| {
+        cluster.handle(leader, put_of_a_mib(id));
+        cluster.settle();
+        cluster.end_flushes(None);
+    };
+    let tick_disk = |cluster: &mut Cluster, is_disk_tight| {
+        let space = SpaceLeft { is_disk_tight, quota_bytes: None };
+        let mut effects = Vec::new();
+        cluster.replicas.get_mut(&leader).unwrap().tick_kept_log(space, &mut effects);
+        cluster.perform(leader, effects);
+    };
+    // The leader keeps no entries in memory, so the new member needs a state. That state never arrives.
+    let nothing = LogLimits { lone_bytes: 0, cluster_bytes: 0, sending_bytes: 0 };
+    cluster.replicas.get_mut(&leader).unwrap().set_log_limits(nothing);
+    write(&mut cluster, 99);
+    cluster.replicas.insert(4, replica(4, &[]));
+    cluster.connect(4, true);
+    cluster.tick(5);
+    let state_index = applied_index(&cluster);
+
+    (100..105).for_each(|id| write(&mut cluster, id));
+    tick_disk(&mut cluster, false);
+    assert_eq!(cluster.released[&leader], state_index);
+
+    tick_disk(&mut cluster, true);
+    assert_eq!(cluster.released[&leader], applied_index(&cluster), "no flush is needed");
+    // The release has made room. But the receiver's entries are gone, so keeping later ones would be useless.
+    tick_disk(&mut cluster, false);
+    write(&mut cluster, 105);
+    assert_eq!(cluster.released[&leader], applied_index(&cluster));
+    assert_eq!(cluster.leader(), leader);
+    assert!(cluster.replicas[&leader].alarms().is_empty());
 }

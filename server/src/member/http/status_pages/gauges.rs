@@ -45,6 +45,7 @@ pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
     space.db_in_use_bytes.set(status.sizes.db_size_in_use_bytes.load(Relaxed) + own_bytes);
     space.db_file_bytes.set(status.sizes.db_file_bytes.load(Relaxed));
     metrics.full_store.live_bytes.set(gauge(handle.live_bytes()) + own_bytes);
+    metrics.compression.is_compressed.set(handle.has_compressed_store().into());
     metrics.full_store.has_setting.set(handle.compacts_when_full().into());
     raise(&metrics.full_store.early_compactions, handle.early_compactions());
     metrics.own.auth_revision.set(gauge(handle.auth().revision()));

@@ -7,6 +7,7 @@
 
 mod admission;
 mod contact;
+mod disks;
 mod leases;
 mod members;
 mod peer_runtime;
@@ -103,7 +104,7 @@ struct Shared {
     rollback: rollback::RollbackFacts,
     auth: SharedAuth,
     level: Level,
-    disks: Arc<DiskReports>,
+    disks: disks::DiskFacts,
     health: StoreHealth,
 }
 
@@ -167,7 +168,7 @@ impl Handle {
             contact: contact::SharedContact::default(),
             records: RwLock::default(),
             rollback: rollback::RollbackFacts::default(),
-            disks: Arc::default(),
+            disks: disks::DiskFacts::default(),
             health,
         };
         Self { shared: Arc::new(shared) }
@@ -365,7 +366,7 @@ impl Handle {
     }
 
     pub fn disks(&self) -> &Arc<DiskReports> {
-        &self.shared.disks
+        &self.shared.disks.reports
     }
 
     pub(super) fn health(&self) -> &StoreHealth {

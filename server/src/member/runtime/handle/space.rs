@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::{Handle, PROPOSAL_BYTES_MAX, RequestError};
+use crate::logic::mvcc::Sizes;
 use crate::logic::replica::{Relief, Room, Ruling};
 use crate::logic::state_machine::quota_cost_bytes;
 
@@ -224,6 +225,12 @@ impl Handle {
     pub(super) fn expects_relief(&self) -> bool {
         let state = self.shared.admission.room.state.lock();
         state.room.is_some_and(|room| room.relief != Relief::Never)
+    }
+
+    /// Returns whether a compaction still has rows to delete while the store is at 90 % of its quota or more.
+    pub(in crate::member::runtime) fn deletes_near_quota(&self, sizes: Sizes) -> bool {
+        let is_near = |quota_bytes: u64| sizes.total_bytes >= quota_bytes / 10 * 9;
+        sizes.total_bytes > sizes.in_use_bytes && self.shared.parts.quota_bytes.is_some_and(is_near)
     }
 
     pub(in crate::member::runtime) fn count_early_compaction(&self) {

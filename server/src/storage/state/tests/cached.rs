@@ -189,3 +189,24 @@ fn large_rows_survive_reads_and_later_flushes() {
     let kept = Vec::from_iter(rows.into_iter().skip(1).step_by(2).chain(new));
     check(&reopen(), &kept);
 }
+
+#[test]
+fn cold_rows_are_read_in_parallel_before_their_deletion() {
+    const ROWS: i64 = 512;
+    let fs = TestFs::recording("member");
+    // Each row has a leaf of its own.
+    let rows: Vec<Row> = (2..ROWS + 2).map(|main| row(main, 3000)).collect();
+    let deletions = rows.iter().map(|row| row.key).collect();
+    let mut store = open(&fs).store;
+    store.flush(FlushBatch { rows, revision: ROWS + 1, ..batch(1) }).unwrap();
+    store.close().unwrap();
+
+    let mut store = open(&fs).store;
+    fs.drop_cache();
+    store
+        .flush(FlushBatch { rows: Vec::new(), deletions, revision: ROWS + 1, ..batch(2) })
+        .unwrap();
+    let waits = fs.drop_cache();
+    assert!(waits < ROWS as u64 / 4, "{waits} waits for the disk");
+    assert_eq!(store.space().live_bytes, 0);
+}

@@ -32,10 +32,11 @@ fn store_of_another_owner_or_version_is_refused() {
     write.open_table(table).unwrap().insert("format", 1).unwrap();
     write.commit().unwrap();
     assert!(matches!(Header::read(&database), Err(Fault::Format(1))));
-    let refusal = OpenError::Format { path: PATH.into(), found: 1, known: tables::FORMAT };
+    let refusal =
+        OpenError::Format { path: PATH.into(), found: 1, known: tables::COMPRESSED_FORMAT };
     assert_eq!(
         refusal.to_string(),
-        "the state store member/state.redb has format 1, but this version only reads format 2; start the \
+        "the state store member/state.redb has format 1, but this version only reads formats up to 3; start the \
          version that wrote it"
     );
 }

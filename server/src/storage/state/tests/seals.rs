@@ -106,7 +106,15 @@ fn scrub_finds_row_beyond_the_header() {
     store.flush(batch(1)).unwrap();
     let transaction =
         tables::begin(&store.shared.database().unwrap(), redb::Durability::Immediate).unwrap();
-    assert!(tables::append_rows(&transaction, &[row(99, 0)], &mut Default::default()).is_ok());
+    assert!(
+        tables::append_rows(
+            &transaction,
+            &[row(99, 0)],
+            &mut Default::default(),
+            &mut Default::default()
+        )
+        .is_ok()
+    );
     transaction.commit().unwrap();
     let error = store.scrub(Reading::Cached, &mut |_| true).unwrap_err();
     assert!(error.is_damage() && error.to_string().contains("has revision 99"), "{error}");

@@ -281,7 +281,10 @@ fn needed_segments_are_never_released() {
     wal.sync().unwrap();
     assert!(wal.segments() > 2 * SMALL.segments_max);
     assert_eq!(open(&fs, 1).1.entries, entries(2..=100, 1));
+    let before = wal.segments();
+    assert!(wal.release_some(50, 2).unwrap() && wal.segments() == before - 2, "a release in steps");
     wal.release(50).unwrap();
+    assert!(!wal.release_some(50, 2).unwrap());
     assert_eq!(open(&fs, 50).1.entries, entries(51..=100, 1));
     let keeps_all = WalOptions { segments_max: 0, ..SMALL };
     let (mut wal, _) = Wal::open(fs.shared(), dir(), keeps_all, 50).unwrap();

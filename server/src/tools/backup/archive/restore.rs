@@ -44,6 +44,7 @@ impl Point<'_> {
             compact_scheduled: revision,
             compact_finished: revision,
             size_bytes,
+            compression: options.compression,
         };
         // The simulator has no runtime, and so no thread for the writer. It reads all rows before it writes the first.
         let has_threads = Handle::try_current().is_ok();

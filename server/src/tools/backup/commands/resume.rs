@@ -49,9 +49,8 @@ pub(crate) struct ResumeRequest<'a> {
     pub(crate) backups: Backups<'a>,
     /// The ID of the backup that a person has chosen, or [`EMPTY_CHOICE`].
     pub(crate) chosen: Option<&'a str>,
-    /// The new cluster begins this far above each revision that the target has recorded.
-    pub(crate) bump_revision: i64,
-    pub(crate) refuses_auth: bool,
+    /// The bump applies only to a backup, and the target's records decide the lowest revision.
+    pub(crate) terms: RestoreTerms,
     /// The line for a shell that starts the restored member.
     pub(crate) start_command: &'a str,
 }
@@ -64,7 +63,7 @@ pub(crate) async fn resume(
     setup: Setup,
     report: &mut Report,
 ) -> Result<Created, CommandError> {
-    let ResumeRequest { backups, chosen, bump_revision, refuses_auth, start_command } = *request;
+    let ResumeRequest { backups, chosen, terms, start_command } = *request;
     let Backups { target, owner, .. } = backups;
     if setup.initial_members.len() != 1 {
         let reason = "--initial-cluster must have one member; the others join it";
@@ -90,12 +89,12 @@ pub(crate) async fn resume(
             Err(question) => return Err(ask(host, backups, question, report).await),
         },
     };
-    let mut record = record_start(&search, source, &setup, bump_revision, attempt).await?;
+    let mut record = record_start(&search, source, &setup, terms.bump_revision, attempt).await?;
 
     // Create the member.
     let data_dir = setup.data_dir.clone();
-    let bump_revision = if source.is_some() { bump_revision } else { 0 };
-    let terms = RestoreTerms { bump_revision, min_revision: record.start_revision, refuses_auth };
+    let bump_revision = if source.is_some() { terms.bump_revision } else { 0 };
+    let terms = RestoreTerms { bump_revision, min_revision: record.start_revision, ..terms };
     let member = NewMember { host, setup, terms, attempt };
     let restored = match source {
         None => {

@@ -15,13 +15,14 @@ use self::check::Refusal;
 pub(crate) use self::space::{Goal, used_bytes};
 use self::swap::Swap;
 use super::BackupRestoreError;
-use super::restore::{Contents, RESTORED_FROM, RestoreOptions};
+use super::restore::{Contents, RESTORED_FROM, RestoreTerms};
 use crate::logic::state_machine::Inventory;
 use crate::member::runtime::recovery::identity;
 use crate::member::runtime::{RecoverError, Setup};
 use crate::platform;
 use crate::storage::data_dir::{DataDir, DataDirError, FIRST_LEVEL, Identity, USERS_LEVEL, exit};
 use crate::storage::etcd::{EtcdError, EtcdMember};
+use crate::storage::state::Compression;
 use crate::storage::wal::{Position, Wal};
 
 /// Progress is reported in steps of this many percent.
@@ -142,11 +143,21 @@ impl Migration {
         setup: &Setup,
         progress: impl FnMut(u64),
     ) -> Result<Vec<PathBuf>, MigrateError> {
+        self.run_with(setup, Compression::default(), progress)
+    }
+
+    /// As [`Migration::run`], with the compression of the new state store.
+    pub(crate) fn run_with(
+        self,
+        setup: &Setup,
+        compression: Compression,
+        progress: impl FnMut(u64),
+    ) -> Result<Vec<PathBuf>, MigrateError> {
         let swap = Swap::lock(&setup.fs, &setup.data_dir)?;
         if let Self::Whole(etcd) = &self {
             let (data_dir, wal_dir) = swap.prepare(setup.wal_dir.as_deref())?;
-            let converted =
-                convert(setup, etcd, (&data_dir, &wal_dir), progress).map_err(MigrateError::from);
+            let converted = convert(setup, etcd, (&data_dir, &wal_dir), compression, progress)
+                .map_err(MigrateError::from);
             if let Err(error) = converted.and_then(|()| Ok(etcd.check_not_awaited()?)) {
                 // Remove the partial result, because the user may now start etcd again, which needs the disk space.
                 swap.discard()?;
@@ -163,6 +174,7 @@ pub(crate) fn convert(
     setup: &Setup,
     etcd: &EtcdMember,
     (data_dir, wal_dir): (&Path, &Path),
+    compression: Compression,
     mut progress: impl FnMut(u64),
 ) -> Result<(), BackupRestoreError> {
     let mut identity = Identity {
@@ -177,7 +189,8 @@ pub(crate) fn convert(
     if let Some(own) = own.filter(|own| !own.name.is_empty()) {
         identity.name = own.name.clone();
     }
-    let mut contents = Contents::read(&etcd.image, RestoreOptions::default())?;
+    let mut contents =
+        Contents::read(&etcd.image, RestoreTerms { compression, ..RestoreTerms::default() })?;
     // Keep the remaining TTLs of the leases only after a restore, where all members have the same checkpoints.
     contents.keeps_checkpoints = etcd.is_restored;
     let data_dir = DataDir::open_for_restore(setup.fs.clone(), data_dir, Some(wal_dir));

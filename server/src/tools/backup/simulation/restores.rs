@@ -267,8 +267,7 @@ impl JobSpec for ResumeJob {
         let request = ResumeRequest {
             backups: backups(pod, &self.keyring),
             chosen: self.chosen.as_deref(),
-            bump_revision: BUMP,
-            refuses_auth: false,
+            terms: RestoreTerms { bump_revision: BUMP, ..RestoreTerms::default() },
             start_command: "",
         };
         resume(pod, &request, &attempt, setup(pod, self.cluster), &mut Report::default()).await

@@ -232,7 +232,8 @@ impl RestoreAttempt {
             return Ok(None);
         };
         assert_eq!(setup.data_dir, job.data_dir, "the lock and the record belong to this member");
-        let RestoreTerms { bump_revision, min_revision, refuses_auth } = terms;
+        // Compression changes nothing in the member's contents, so an earlier attempt may have had another setting.
+        let RestoreTerms { bump_revision, min_revision, refuses_auth, compression: _ } = terms;
         let task = Task {
             source,
             content,

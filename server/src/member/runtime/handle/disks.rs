@@ -1,0 +1,36 @@
+//! The facts about the member's disk and its state store that the threads share.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::Handle;
+use crate::logic::replica::SpaceLeft;
+use crate::member::runtime::DiskReports;
+
+#[derive(Default)]
+pub(super) struct DiskFacts {
+    pub(super) reports: Arc<DiskReports>,
+    is_compressed: AtomicBool,
+    is_tight: AtomicBool,
+}
+
+impl Handle {
+    /// Returns whether the state store has the format for compressed rows, which release 0.7 refuses.
+    pub(crate) fn has_compressed_store(&self) -> bool {
+        self.shared.disks.is_compressed.load(Relaxed)
+    }
+
+    pub(in crate::member::runtime) fn publish_compressed(&self, is_compressed: bool) {
+        self.shared.disks.is_compressed.store(is_compressed, Relaxed);
+    }
+
+    pub(in crate::member::runtime) fn space_left(&self) -> SpaceLeft {
+        let is_disk_tight = self.shared.disks.is_tight.load(Relaxed);
+        SpaceLeft { is_disk_tight, quota_bytes: self.shared.parts.quota_bytes }
+    }
+
+    pub(in crate::member::runtime) fn publish_tight_disk(&self, is_tight: bool) {
+        self.shared.disks.is_tight.store(is_tight, Relaxed);
+    }
+}

@@ -1,0 +1,137 @@
+//! A store with compressed rows, and its way back to the format of release 0.7.
+
+use std::ops::Range;
+
+use super::*;
+use crate::logic::mvcc::{ScanBounds, stored};
+
+const VALUE_BYTES: usize = 17_000;
+
+/// Returns a row that takes 32 KiB if it is plain, and 8 KiB if it is compressed.
+fn pod(main: i64) -> Row {
+    let mut rng = fastrand::Rng::with_seed(main.unsigned_abs());
+    let mut value: Vec<u8> = (0..5000).map(|_| rng.u8(..)).collect();
+    value.resize(VALUE_BYTES, b'v');
+    let stored =
+        stored::encode(format!("pod{main}").as_bytes(), &value, stored::Numbers::default());
+    Row { key: RowKey::new(Revision::new(main, 0), false), stored }
+}
+
+fn pods(mains: Range<i64>) -> FlushBatch {
+    FlushBatch {
+        generation: 3,
+        applied_index: mains.end.unsigned_abs(),
+        revision: mains.end - 1,
+        rows: mains.map(pod).collect(),
+        deletions: Vec::new(),
+        tables: Vec::new(),
+    }
+}
+
+fn open_compressing(fs: &TestFs) -> StateStore {
+    let mut store = open(fs).store;
+    store.set_compression(Compression::of_setting(true));
+    store
+}
+
+fn assert_has_pods(fs: &TestFs, mains: Range<i64>) {
+    let found: Vec<Bytes> = Model::read(&open(fs)).rows.into_values().collect();
+    assert!(found == Vec::from_iter(mains.map(|main| pod(main).stored)));
+}
+
+#[test]
+fn format_changes_with_the_first_compressed_row_through_any_power_failure() {
+    let fs = TestFs::recording("member");
+    let mut store = open_compressing(&fs);
+    store.flush(batch(1)).unwrap();
+    assert!(!store.is_compressed(), "short rows stay plain");
+    store.flush(pods(12..15)).unwrap();
+    drop(store);
+
+    let mut compressed_cuts = 0;
+    fs.crash_before_each_change(Survivors::Some, |cut, _, disk| {
+        let opened = open(disk);
+        assert_eq!(opened.store.is_compressed(), opened.revision == 14, "cut {cut}");
+        assert_eq!(Model::read(&opened).rows.len() as i64, opened.revision - 1);
+        compressed_cuts += u32::from(opened.store.is_compressed());
+    });
+    assert!(compressed_cuts > 0);
+}
+
+#[test]
+fn rewrite_follows_the_setting_in_both_directions() {
+    let fs = TestFs::recording("member");
+    let mut store = open(&fs).store;
+    store.flush(pods(2..52)).unwrap();
+    let plain_bytes = store.space().live_bytes;
+    store.set_compression(Compression::of_setting(true));
+    rewrite(&mut store, 7).unwrap();
+    assert!(store.is_compressed() && store.space().live_bytes < plain_bytes / 3);
+    store.close().unwrap();
+
+    // Without the setting, the store reads the compressed rows, and keeps its mark until a rewrite.
+    let mut store = open(&fs).store;
+    store.flush(pods(52..60)).unwrap();
+    store.close().unwrap();
+    let mut store = open(&fs).store;
+    assert!(store.is_compressed());
+    rewrite(&mut store, 7).unwrap();
+    store.close().unwrap();
+    assert!(!open(&fs).store.is_compressed());
+    assert_has_pods(&fs, 2..60);
+}
+
+#[test]
+fn way_back_is_refused_without_room_for_the_plain_rows() {
+    const PLAIN_BYTES: u64 = 50 * VALUE_BYTES as u64;
+    const RESERVE_BYTES: u64 = 1 << 30;
+    let fs = TestFs::recording("member");
+    let mut store = open_compressing(&fs);
+    store.flush(pods(2..52)).unwrap();
+    fs.set_free_bytes(RESERVE_BYTES + PLAIN_BYTES);
+    assert!(Rewrite::has_space_for(&store, PLAIN_BYTES), "a compressed copy fits");
+
+    store.set_compression(Compression::of_setting(false));
+    assert!(!Rewrite::has_space_for(&store, PLAIN_BYTES));
+    let Err(RewriteError::NoSpace { needed_bytes, .. }) =
+        Rewrite::begin_for(&mut store, PLAIN_BYTES)
+    else {
+        panic!("the copy would have filled the disk");
+    };
+    assert_eq!(needed_bytes, RESERVE_BYTES + 2 * PLAIN_BYTES);
+    store.close().unwrap();
+    assert_has_pods(&fs, 2..52);
+}
+
+/// Otherwise the store would seem full after a compaction, and never be defragmented.
+#[test]
+fn deleting_a_compressed_row_frees_what_it_has_cost() {
+    let fs = TestFs::recording("member");
+    let mut store = open_compressing(&fs);
+    store.flush(pods(2..302)).unwrap();
+    let deletions = (2..302).map(|main| pod(main).key).collect();
+    store.flush(FlushBatch { deletions, ..pods(302..302) }).unwrap();
+    assert_eq!(store.space().live_bytes, 0);
+}
+
+#[test]
+fn salvage_names_the_key_of_a_corrupt_compressed_row() {
+    let fs = TestFs::recording("member");
+    let mut store = open_compressing(&fs);
+    store.flush(pods(2..9)).unwrap();
+    store.close().unwrap();
+    let mut file = fs.bytes(Path::new(PATH));
+    let key_at = file.windows(4).position(|bytes| bytes == b"pod5").unwrap();
+    file[key_at + 100] ^= 1;
+    fs.put(Path::new(PATH), &file);
+
+    let opened =
+        StateStore::open_readable(&fs.shared(), Path::new(PATH), &options(), &mut Vec::new());
+    let store = opened.unwrap().store;
+    let readable = ReadableRows::new(store.reader());
+    let mut rows = Vec::new();
+    let all = ScanBounds { rows_max: 100, bytes_max: usize::MAX };
+    readable.scan_within(Revision::default(), all, &mut rows).unwrap();
+    assert!(rows == [2, 3, 4, 6, 7, 8].map(pod));
+    assert_eq!(readable.lost(), [(Revision::new(5, 0), Some("pod5".into()))].into());
+}
