@@ -71,6 +71,12 @@ pub(crate) fn leading<'a>(members: &'a Members, observed: &Observed) -> Option<&
     members.get(ordinal)?.as_ref().ok()
 }
 
+/// A member's response to `Status`.
+pub(crate) struct MemberReply {
+    pub(crate) status: StatusResponse,
+    pub(crate) is_compressed: bool,
+}
+
 impl MemberClient {
     /// Prepares a connection, which opens with the first call.
     pub(crate) fn new(address: IpAddr, tls: Option<ClientTls>) -> Self {
@@ -111,11 +117,18 @@ impl MemberClient {
     /// # Errors
     /// The member did not answer within some seconds. This and the other calls return the member's own text.
     pub(crate) async fn status(&self) -> Result<StatusResponse, Status> {
+        self.status_reply().await.map(|reply| reply.status)
+    }
+
+    /// As [`Self::status`], with the facts in the response's metadata.
+    pub(crate) async fn status_reply(&self) -> Result<MemberReply, Status> {
         // This is the first RPC, and the channel's timeout starts only after the handshake.
         let mut client = self.maintenance();
         let reply =
             tokio::time::timeout(CALL_TIMEOUT, client.status(StatusRequest::default())).await;
-        Ok(reply.map_err(|_| Status::deadline_exceeded("no response"))??.into_inner())
+        let reply = reply.map_err(|_| Status::deadline_exceeded("no response"))??;
+        let is_compressed = reply.metadata().contains_key(member_metadata::COMPRESSED);
+        Ok(MemberReply { status: reply.into_inner(), is_compressed })
     }
 
     /// # Errors

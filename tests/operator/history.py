@@ -1,4 +1,4 @@
-"""The scenarios of suite.py for `config.compactWhenFull`."""
+"""The scenarios of suite.py for `config.compactWhenFull` and `config.compress`."""
 
 import contextlib
 import json
@@ -14,6 +14,7 @@ import urllib.error
 import urllib.request
 
 from kube import (
+    CONTEXT,
     TOP,
     Failure,
     annotate,
@@ -126,9 +127,9 @@ class Tenant:
         check(before and not again, f"{len(again)} of {len(before)} caches have listed again, such as {again[:3]}")
 
 
-def early_compactions(name):
+def metric_sum(name, metric):
     paths = [f"/api/v1/namespaces/{one['metadata']['namespace']}/pods/{pod}:2379/proxy/metrics" for pod, one in pods(name).items()]
-    return sum(series(kubectl("get", "--raw", path), "quorate_early_compactions_total")[""] for path in paths)
+    return sum(series(kubectl("get", "--raw", path), metric)[""] for path in paths)
 
 
 class HistoryScenarios:
@@ -153,6 +154,30 @@ class HistoryScenarios:
             patch(name, {"config": {"compactWhenFull": None}, "podTemplate": {"env": [{"name": VARIABLE, "value": "false"}]}})
             rolled(name, before)
             check_variable(name, ["false"])
+
+    def compressed_rollback(self):
+        """The last release's image is refused while a store is compressed. The steps in the status lead back to it."""
+        old_tag = self.last_image.rsplit(":", 1)[1]
+        value = "v" * 17_000
+        compressed = lambda: metric_sum(name, "quorate_state_store_compressed")
+        with self.cluster("compressed") as name:
+            etcdctl = lambda *words: kubectl("exec", f"{name}-0", "--", "etcdctl", *words)
+            etcdctl("put", "large", value)
+            until(60, "each member has flushed the value", lambda: compressed() == 3)
+            before = uids(name)
+            patch(name, {"image": {"tag": old_tag}})
+            advice = lambda: re.search(r"run `kubectl (quorate ctl [^`]+)`", json.dumps(get("qc", name)["status"]))
+            command = until(60, "the status names the steps", advice)[1]
+            check(uids(name) == before, "a member restarted")
+
+            patch(name, {"image": {"tag": None}, "config": {"compress": False}})
+            rolled(name, before)
+            run("kubectl", *command.split()[:2], "--context", os.environ[CONTEXT], *command.split()[2:])
+            check(compressed() == 0, "a store is still compressed")
+            before = uids(name)
+            patch(name, {"image": {"tag": old_tag}})
+            rolled(name, before)
+            check(etcdctl("get", "large", "--print-value-only").strip() == value, "the value has changed")
 
     def operator_rollback(self):
         """A new cluster keeps its members and their variable through a rollback of the operator, and the next upgrade."""
@@ -181,7 +206,7 @@ class HistoryScenarios:
             lists = tenant.series(LISTS)
             for number in range(CHANGES):
                 tenant.call("PATCH", f"{CONFIG_MAPS}/large", {"metadata": {"labels": {"change": str(number)}}})
-            compactions = early_compactions(name)
+            compactions = metric_sum(name, "quorate_early_compactions_total")
             check(compactions > 0, "the store has never been full")
             tenant.check_lists(lists)
 

@@ -39,7 +39,7 @@ the example `load` of the operator's crate. Its tag should start with a version.
 --image-0-5  has the binaries of release 624bad3, for the same scenarios
 --image-0-6  has the binaries of release 8f59405, for the same scenarios
 --last-image  has the binaries of the last release, for the scenarios `last_release`, `last_operator`,
-              `operator_rollback`, `release_0_2` and `quotas`
+              `operator_rollback`, `compressed_rollback`, `release_0_2` and `quotas`
 --set      passes a value to the operator's chart, like `crds.install=false` where the definitions exist
 """
 
@@ -738,6 +738,7 @@ GROUPS = [
     ["last_release"],
     ["last_operator"],
     ["operator_rollback"],
+    ["compressed_rollback"],
     ["install"],
     ["create"],
     ["ipv6_only"],
@@ -851,7 +852,7 @@ def main():
     if "release_0_2" in chosen and not (args.image_0_2 and all(images_after_0_2(args))):
         print("left out, because it needs --image-0-2 to --image-0-6, and --last-image: release_0_2")
         chosen = [name for name in chosen if name != "release_0_2"]
-    for needy in ("last_release", "last_operator", "operator_rollback"):
+    for needy in ("last_release", "last_operator", "operator_rollback", "compressed_rollback"):
         if needy in chosen and not args.last_image:
             print(f"left out, because it needs --last-image: {needy}")
             chosen = [name for name in chosen if name != needy]

@@ -622,6 +622,9 @@ spec:
                   compactWhenFull:
                     description: "Near the quota, compacts history that `autoCompaction` would still keep, so that writes go on. Needs version 0.8 in `image`. Default: true if an operator of 0.8 or later created the cluster without `bootstrap.fromBackup`."
                     type: boolean
+                  compress:
+                    description: "Compresses large values on the members' disks. Needs version 0.8 in `image`, and a defragmentation without it before the image goes back to 0.7. Default: as for `compactWhenFull`."
+                    type: boolean
                   electionTimeout:
                     default: 1s
                     description: >-

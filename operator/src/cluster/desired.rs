@@ -17,9 +17,6 @@ use crate::values::hash;
 /// Name of the server's container. Service meshes add containers of their own.
 pub(crate) const CONTAINER: &str = "quorate";
 
-/// The server's variable for `config.compactWhenFull`.
-pub(crate) const COMPACT_WHEN_FULL: &str = "QUORATE_COMPACT_WHEN_FULL";
-
 /// The desired state of a cluster, which validation derives from the spec and the annotations.
 #[derive(Clone, Debug)]
 pub(crate) struct Cluster {
@@ -29,7 +26,7 @@ pub(crate) struct Cluster {
     pub(crate) spec: ClusterSpec,
     /// Settings of the server as flags.
     pub(crate) flags: Vec<String>,
-    /// Settings of the server that it gets as variables, because an older release would exit on an unknown flag.
+    /// The settings that the operator turns on by variables.
     pub(crate) switches: ConfigSwitches,
     pub(crate) storage_bytes: u64,
     pub(crate) desired: DesiredMembers,

@@ -20,6 +20,7 @@
 
 mod apply;
 mod children;
+mod compression;
 pub mod decide;
 pub(crate) mod desired;
 mod execute;
@@ -35,6 +36,7 @@ mod requeue;
 pub(crate) mod secure;
 mod state;
 pub mod status;
+mod switches;
 mod topology;
 mod volume_failure;
 

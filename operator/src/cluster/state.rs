@@ -1,6 +1,6 @@
 //! The values that pass from one phase of a reconcile to the next. They are plain data, without any client.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::Job;
@@ -37,6 +37,8 @@ pub(crate) struct Observation {
     pub(crate) nodes: Option<Arc<Nodes>>,
     pub(crate) observed: Observed,
     pub(crate) replies: Replies,
+    /// The responding members whose state store is compressed.
+    pub(crate) compressed: BTreeSet<Ordinal>,
     /// Set if the member list comes from a disk that was rolled back.
     pub(crate) rollback: Option<Rollback>,
     /// The PVCs that are known to be rolled back, from this observation or an earlier one.

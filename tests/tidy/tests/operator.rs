@@ -42,6 +42,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/apply/forecast/rules",
         "cluster/apply/slow_disks",
         "cluster/children",
+        "cluster/compression",
         "cluster/decide",
         "cluster/decide/",
         "cluster/manifests",
@@ -67,7 +68,13 @@ const WITHOUT_IO: &[&[&str]] = &[
     &["job_state", "job_state/"],
     // The restore Job is an object of the cluster.
     &["backup/job", "backup/readiness", "backup/settings", "backup/state", "owners", "pods"],
-    &["cluster/desired", "cluster/observed", "cluster/inventory", "cluster/replies"],
+    &[
+        "cluster/desired",
+        "cluster/observed",
+        "cluster/inventory",
+        "cluster/replies",
+        "cluster/switches",
+    ],
     &["conditions", "values"],
     &["api", "api/"],
 ];

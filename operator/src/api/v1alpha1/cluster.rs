@@ -170,6 +170,10 @@ pub(crate) struct Config {
     /// in `image`. Default: true if an operator of 0.8 or later created the cluster without `bootstrap.fromBackup`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) compact_when_full: Option<bool>,
+    /// Compresses large values on the members' disks. Needs version 0.8 in `image`, and a defragmentation without it before
+    /// the image goes back to 0.7. Default: as for `compactWhenFull`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) compress: Option<bool>,
     /// Accepted as in etcd, without effect. A lagging member catches up from the leader's WAL, or else gets a state snapshot.
     #[schemars(range(min = 1))]
     pub(crate) snapshot_count: i64,
@@ -189,6 +193,7 @@ impl Default for Config {
             quota_bytes: Quantity("2Gi".to_owned()),
             auto_compaction: AutoCompaction::default(),
             compact_when_full: None,
+            compress: None,
             snapshot_count: 10_000,
             heartbeat_interval: "100ms".to_owned(),
             election_timeout: "1s".to_owned(),
@@ -206,21 +211,16 @@ impl Default for Config {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct ConfigSwitches {
     pub(crate) compact_when_full: bool,
+    pub(crate) compress: bool,
 }
 
 impl Config {
-    /// Returns the value of each switch: that of the spec, or else the recorded default.
-    pub(crate) fn switches(&self, defaults: ConfigSwitches) -> ConfigSwitches {
-        ConfigSwitches {
-            compact_when_full: self.compact_when_full.unwrap_or(defaults.compact_when_full),
-        }
-    }
-
     /// Returns this configuration without the switches that only repeat their recorded default.
     pub(crate) fn without(&self, defaults: ConfigSwitches) -> Self {
         let compact_when_full =
             self.compact_when_full.filter(|is_on| *is_on != defaults.compact_when_full);
-        Self { compact_when_full, ..self.clone() }
+        let compress = self.compress.filter(|is_on| *is_on != defaults.compress);
+        Self { compact_when_full, compress, ..self.clone() }
     }
 }
 

@@ -14,7 +14,8 @@
 //!   Add a field instead.
 //! - The hash of `PodSettings` and `Config` decides whether members restart, and other hashes decide whether a Job
 //!   runs again. So a new field must not be serialized while it is unset.
-//! - A field of `Config` that is on by default only for new clusters also goes into `ConfigSwitches`.
+//! - A field of `Config` that is on by default only for new clusters also goes into `ConfigSwitches`, and into the table
+//!   of `cluster::switches`.
 
 mod backup;
 mod bootstrap;

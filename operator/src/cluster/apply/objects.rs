@@ -14,13 +14,13 @@ use tracing::instrument;
 
 use super::slow_disks::SlowDisks;
 use crate::api::keys::{
-    ADOPTED_FROM, CLUSTER_UID_LABEL, FORMER_CLUSTER, LEFT_SERVICE_ANNOTATION, LOST_NODE_ANNOTATION,
-    MEMBER_ANNOTATION, NAMESPACE_ANNOTATION, ROLLED_BACK_ANNOTATION, SERVING_LABEL,
-    SWITCHES_ANNOTATION, TAG_ANNOTATION, VOLUME_FAILURE,
+    ADOPTED_FROM, CLUSTER_UID_LABEL, COMPRESSED_ANNOTATION, FORMER_CLUSTER,
+    LEFT_SERVICE_ANNOTATION, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, NAMESPACE_ANNOTATION,
+    ROLLED_BACK_ANNOTATION, SERVING_LABEL, SWITCHES_ANNOTATION, TAG_ANNOTATION, VOLUME_FAILURE,
 };
 use crate::api::v1alpha1::{ConfigSwitches, OnDelete, TlsMode};
 use crate::cluster::children::{Children, LostNode, ordinal_of};
-use crate::cluster::desired::{COMPACT_WHEN_FULL, Cluster};
+use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::tls::{certificate, network_policy};
 use crate::cluster::manifests::{narrowed_client_service, services_and_budget};
 use crate::cluster::observed::Ordinal;
@@ -230,18 +230,15 @@ fn annotations(
         annotations.push((TAG_ANNOTATION, pod.tag.clone()));
         let namespace = observed.copied_from.as_ref().unwrap_or(&cluster.namespace);
         annotations.push((NAMESPACE_ANNOTATION, Some(namespace.clone())));
-        annotations.push((SWITCHES_ANNOTATION, switches_annotation(cluster)));
+        let has_switches = cluster.switches != ConfigSwitches::default();
+        annotations
+            .push((SWITCHES_ANNOTATION, has_switches.then(|| json!(cluster.switches).to_string())));
+        let is_compressed = seen.compressed.contains(&ordinal);
+        annotations.push((COMPRESSED_ANNOTATION, is_compressed.then(|| "true".to_owned())));
         let ports = children.ports(ordinal).labels();
         annotations.extend(ports.map(|(key, value)| (key, value.map(str::to_owned))));
     }
     annotations
-}
-
-/// Returns the switches that the operator has on. A variable in `podTemplate.env` replaces its switch, and may be off.
-fn switches_annotation(cluster: &Cluster) -> Option<String> {
-    let is_replaced = crate::pods::sets_variable(&cluster.spec.pods, COMPACT_WHEN_FULL);
-    let is_any_on = cluster.switches != ConfigSwitches::default() && !is_replaced;
-    is_any_on.then(|| json!(cluster.switches).to_string())
 }
 
 #[cfg(test)]
@@ -256,15 +253,6 @@ mod tests {
     use super::*;
     use crate::cluster::manifests::tests::object;
     use crate::cluster::prepare::validate::{Limits, validate};
-
-    #[test]
-    fn pvc_records_no_switch_that_a_variable_replaces() {
-        let mut cluster = validate(&object(), Limits::default());
-        cluster.switches.compact_when_full = true;
-        assert!(switches_annotation(&cluster).is_some());
-        cluster.spec.pods.pod_template.env.push(crate::pods::variable(COMPACT_WHEN_FULL, "false"));
-        assert_eq!(switches_annotation(&cluster), None);
-    }
 
     #[tokio::test]
     async fn refused_object_keeps_no_other_from_being_applied() {

@@ -112,6 +112,9 @@ pub(crate) fn filling_by(
     let mut spec = job::restoring(object, store, args, DATA);
     pods::mount_claim(job::pod_of(&mut spec), into.claim.clone(), pods::mount("data", DATA));
     job::set_variable(&mut spec, REPORT_VARIABLE, job::RESULT_FILE);
+    if cluster.switches.compress {
+        job::set_variable(&mut spec, crate::cluster::switches::COMPRESS, "true");
+    }
     spec
 }
 

@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 
 use self::tls::secure;
 use super::decide::evidence::evictions_max;
-use super::desired::{COMPACT_WHEN_FULL, Cluster, Ports, map};
+use super::desired::{Cluster, Ports, map};
 use super::inventory::{Generation, template_name};
 use super::observed::{Id, Ordinal};
 use crate::api::keys::{
@@ -285,12 +285,7 @@ fn container(cluster: &Cluster, generation: Generation) -> Container {
         field_path: "metadata.name".to_owned(),
     };
     let mut env = vec![pods::field_variable("POD_NAME", own_name)];
-    // The API server refuses to apply a template that has a variable twice.
-    if cluster.switches.compact_when_full
-        && !pods::sets_variable(&cluster.spec.pods, COMPACT_WHEN_FULL)
-    {
-        env.push(pods::variable(COMPACT_WHEN_FULL, "true"));
-    }
+    env.extend(super::switches::variables(cluster.switches));
     let port = |name: &str, port: u16| ContainerPort {
         name: Some(name.to_owned()),
         container_port: port.into(),

@@ -13,7 +13,7 @@ use crate::cluster::desired::Cluster;
 use crate::cluster::observed::{Id, Member, Observed, Ordinal, Report};
 use crate::cluster::replies::{DiskRating, Refusal, Replies};
 use crate::cluster::state::Observation;
-use crate::member_client::{MemberClient, MemberList, Members};
+use crate::member_client::{MemberClient, MemberList, MemberReply, Members};
 
 /// The timeout for the status request to a pod that is probably waiting to join.
 const JOINING_TIMEOUT: Duration = Duration::from_millis(100);
@@ -21,7 +21,7 @@ const JOINING_TIMEOUT: Duration = Duration::from_millis(100);
 /// A deposed leader confirms no list, and must not hold up each reconcile for the whole time of an RPC.
 const SIDE_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Reply = Result<StatusResponse, Option<Refusal>>;
+type Reply = Result<MemberReply, Option<Refusal>>;
 
 /// Adds the reports and the member list to an observation.
 ///
@@ -40,7 +40,7 @@ pub(crate) async fn ask(cluster: &Cluster, clients: &Members, seen: &mut Observa
         let reply =
             if is_new { timeout_at(deadline, &mut call).await } else { Ok((&mut call).await) };
         match reply {
-            Ok(reply) => note(&mut seen.replies, ordinal, reply.unwrap_or(Err(None))),
+            Ok(reply) => note(seen, ordinal, reply.unwrap_or(Err(None))),
             Err(_) => drop(late.insert(ordinal, call)),
         }
     }
@@ -55,7 +55,7 @@ pub(crate) async fn ask(cluster: &Cluster, clients: &Members, seen: &mut Observa
         if is_no_member {
             call.abort();
         } else {
-            note(&mut seen.replies, ordinal, call.await.unwrap_or(Err(None)));
+            note(seen, ordinal, call.await.unwrap_or(Err(None)));
             has_waited = true;
         }
     }
@@ -68,12 +68,16 @@ pub(crate) async fn ask(cluster: &Cluster, clients: &Members, seen: &mut Observa
 
 async fn status(client: Result<MemberClient, String>) -> Reply {
     let client = client.map_err(|reason| Some(Refusal::Handshake(reason)))?;
-    client.status().await.map_err(|error| client.refusal(&error))
+    client.status_reply().await.map_err(|error| client.refusal(&error))
 }
 
-fn note(replies: &mut Replies, ordinal: Ordinal, reply: Reply) {
+fn note(seen: &mut Observation, ordinal: Ordinal, reply: Reply) {
+    let Observation { replies, compressed, .. } = seen;
     match reply {
-        Ok(status) => drop(replies.statuses.insert(ordinal, status)),
+        Ok(MemberReply { status, is_compressed }) => {
+            replies.statuses.insert(ordinal, status);
+            compressed.extend(is_compressed.then_some(ordinal));
+        }
         Err(refusal) => replies.refusals.extend(refusal.map(|refusal| (ordinal, refusal))),
     }
 }

@@ -21,10 +21,10 @@ use crate::api::v1alpha1::{
     ClusterSpec, ConfigSwitches, Defaults, Image, QuorateCluster, RecordedDefaults,
 };
 use crate::cluster::children::Children;
-use crate::cluster::desired::{COMPACT_WHEN_FULL, CONTAINER};
+use crate::cluster::desired::CONTAINER;
 use crate::cluster::secure::names::subject_name;
+use crate::cluster::switches;
 use crate::context::{Context, MANAGER};
-use crate::pods::sets_variable;
 
 const REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "128Mi")];
 
@@ -104,7 +104,8 @@ fn missing_records(
 /// manifest creates the first cluster and its successors, which must all behave alike.
 fn choose_switches(object: &QuorateCluster, children: &Children) -> ConfigSwitches {
     if children.claims.is_empty() {
-        return ConfigSwitches { compact_when_full: object.spec.bootstrap.from_backup.is_none() };
+        let is_new = object.spec.bootstrap.from_backup.is_none();
+        return ConfigSwitches { compact_when_full: is_new, compress: is_new };
     }
     let mut noted =
         children.claims.iter().filter_map(|claim| claim.annotations().get(SWITCHES_ANNOTATION));
@@ -177,12 +178,8 @@ fn earlier(set: &StatefulSet, spec: &ClusterSpec) -> Option<Annotations> {
     let image = Image { pull_policy, ..Image::parse(container.image.as_ref()?)? };
     let mut annotations = Annotations::from([(IMAGE.to_owned(), json!(image).to_string())]);
 
-    let has_variable =
-        container.env.iter().flatten().any(|variable| variable.name == COMPACT_WHEN_FULL);
-    let is_from_spec =
-        spec.config.compact_when_full.is_some() || sets_variable(&spec.pods, COMPACT_WHEN_FULL);
-    if has_variable && !is_from_spec {
-        let config = ConfigSwitches { compact_when_full: true };
+    let config = switches::defaults_of(container, spec);
+    if config != ConfigSwitches::default() {
         let defaults = RecordedDefaults { pods: Defaults::default(), config };
         annotations.insert(DEFAULTS.to_owned(), json!(defaults).to_string());
     }
@@ -341,6 +338,26 @@ mod tests {
     }
 
     #[test]
+    fn compression_has_the_same_defaults_and_its_own_field() {
+        let compresses = |object: &QuorateCluster| {
+            let container = set_of(object).spec.template.spec.unwrap().containers.remove(0);
+            container.env.unwrap().iter().any(|variable| variable.name == "QUORATE_COMPRESS")
+        };
+        let set_to = |is_on: bool| json!({"config": {"compress": is_on}});
+        let backup = json!({"bootstrap": {"fromBackup": {"backupRef": {"name": "saved"}}}});
+        let (old, new, off) =
+            (of_release_0_7(json!({})), created(json!({})), created(set_to(false)));
+        assert!(compresses(&new) && compresses(&of_release_0_7(set_to(true))));
+        assert!(!compresses(&old) && !compresses(&off) && !compresses(&created(backup)));
+        assert_eq!(variable(&off), ["true"], "the other switch stays");
+
+        assert_eq!(template_hash(&created(set_to(true))), template_hash(&new));
+        assert_ne!(template_hash(&off), template_hash(&new));
+        let replaced = Children { set: Some(set_of(&new)), ..Children::default() };
+        assert!(compresses(&kept(with_spec(json!({})), &replaced)));
+    }
+
+    #[test]
     fn only_a_changed_switch_restarts_members() {
         let set_to = |is_on: bool| json!({"config": {"compactWhenFull": is_on}});
         let (old, new) = (of_release_0_7(json!({})), created(json!({})));
@@ -390,11 +407,16 @@ mod tests {
 
     #[test]
     fn own_variable_overrides_the_default_but_not_the_field() {
-        let own = json!({"env": [{"name": COMPACT_WHEN_FULL, "value": "false"}]});
+        let own = json!({"env": [{"name": switches::COMPACT_WHEN_FULL, "value": "false"}]});
         let errors = |object| validate(object, Limits::default()).validation_errors;
         let overridden = created(json!({"podTemplate": own}));
         assert_eq!(variable(&overridden), ["false"]);
         assert!(errors(&overridden).is_empty());
+        let recorded = validate(&overridden, Limits::default()).switches;
+        assert!(
+            !recorded.compact_when_full,
+            "a cluster that adopts the PVCs would get the setting"
+        );
         let both = created(json!({"podTemplate": own, "config": {"compactWhenFull": true}}));
         assert!(errors(&both)[0].starts_with("config.compactWhenFull is set"));
     }

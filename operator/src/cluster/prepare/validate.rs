@@ -12,10 +12,11 @@ use crate::api::keys::{ADOPT_CLAIMS, RECOVER_QUORUM, REPLACE_MEMBER, RESTART, RO
 use crate::api::v1alpha1::{
     ClientService, ClusterSpec, CompactionMode, Config, ConfigSwitches, PodSettings, QuorateCluster,
 };
-use crate::cluster::desired::{COMPACT_WHEN_FULL, Cluster, DesiredMembers, Ports};
+use crate::cluster::desired::{Cluster, DesiredMembers, Ports};
 use crate::cluster::observed::Id;
 use crate::cluster::secure::settings;
-use crate::pods::{pod_error, sets_variable};
+use crate::cluster::switches;
+use crate::pods::pod_error;
 use crate::values::{Version, bytes, duration, hash, quantity, refuse_version};
 
 /// The server refuses shorter election timeouts.
@@ -54,7 +55,7 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         object.annotations().get(ROTATE_CA),
     ));
     validation_errors.extend(pod_error("", &spec.pods));
-    validation_errors.extend(variable_error(spec));
+    validation_errors.extend(switches::errors(spec));
     let defaults = object.recorded_defaults().config;
     let flags = flags(&spec.config).unwrap_or_else(|error| {
         validation_errors.push(error);
@@ -84,7 +85,7 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         uid: object.uid().unwrap_or_default(),
         spec: spec.clone(),
         flags,
-        switches: spec.config.switches(defaults),
+        switches: switches::turned_on(spec, defaults),
         storage_bytes,
         desired,
         adopts: annotation(ADOPT_CLAIMS),
@@ -107,15 +108,6 @@ fn annotated_id(
             .push(format!("annotation {key}: {text:?} is not an ID as etcdctl prints it"));
     }
     parsed.ok()
-}
-
-/// A user's own variable overrides the recorded default. Beside the field, it would make that field do nothing.
-fn variable_error(spec: &ClusterSpec) -> Option<String> {
-    let has_both =
-        spec.config.compact_when_full.is_some() && sets_variable(&spec.pods, COMPACT_WHEN_FULL);
-    has_both.then(|| {
-        format!("config.compactWhenFull is set, so remove {COMPACT_WHEN_FULL} from podTemplate.env")
-    })
 }
 
 fn flags(config: &Config) -> Result<Vec<String>, String> {

@@ -230,7 +230,10 @@ impl Security {
         let schemes = |it: Switch| if children.has_data() { it.highest } else { it.target };
         let refusal =
             settings::refuse_old_image(spec, level, self.switches.any(|it| schemes(it).has_tls()));
-        if let Some(refusal) = refusal.filter(|_| !has_run && !has_own_image(context, cluster)) {
+        let refusal = refusal
+            .filter(|_| !has_run)
+            .or_else(|| super::compression::refuse_old_image(cluster, children, seen));
+        if let Some(refusal) = refusal.filter(|_| !has_own_image(context, cluster)) {
             settled.validation_errors.insert(0, refusal);
             settled.desired.is_refused = true;
         }

@@ -108,8 +108,8 @@ fn has_old_tag(spec: &ClusterSpec) -> bool {
 
 /// Returns the version from which a change of the tag counts.
 ///
-/// Versions 0.3 to 0.8 write only what their predecessor reads: the upgrade tests roll clusters back to each
-/// release. At level 1, version 0.2 writes only what 0.1 reads.
+/// Versions 0.3 to 0.8 write only what their predecessor reads, except for a compressed store: the upgrade tests roll
+/// clusters back to each release. At level 1, version 0.2 writes only what 0.1 reads.
 pub(crate) fn data_version(spec: &ClusterSpec, ran: Version, level: Option<i64>) -> Version {
     let goes_back = version(tag(spec)).is_some_and(|desired| desired < ran);
     match ran {
