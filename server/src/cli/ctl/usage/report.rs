@@ -14,6 +14,8 @@ use crate::tools::client::usage::StoreStatus;
 const NAME_BYTES_MAX: usize = 120;
 const NOSPACE: &str =
     "Alarm NOSPACE: the cluster refuses puts. Delete keys if needed, and then run";
+const MISTYPED_QUOTA: &str =
+    "If the alarm followed a restart, first check --quota-backend-bytes on each member for a typo.";
 /// A defragmentation is worth its pause only if it frees this much, and a tenth of the file.
 const DEFRAG_BYTES_MIN: u64 = 1_000_000;
 const BAR_CELLS: u64 = 10;
@@ -156,7 +158,7 @@ impl Usage {
         for alarm in self.store.iter().flat_map(|store| &store.alarms) {
             text.line(match alarm.as_str() {
                 "NOSPACE" => format!(
-                    "{NOSPACE}\n`quorate ctl compaction REVISION`{defrag} and `alarm disarm`.{for_disks}"
+                    "{NOSPACE}\n`quorate ctl compaction REVISION`{defrag} and `alarm disarm`.{for_disks}\n{MISTYPED_QUOTA}"
                 ),
                 other => {
                     format!("Alarm {}: see `quorate ctl alarm list`.", escaped(other.as_bytes()))
