@@ -9,6 +9,8 @@
 //! - A repeated Event has only its first and its last time, and the volume may have worked in between.
 //! - No Event reports a successful mount. But the kubelet mounts all volumes before it creates the pod's sandbox or
 //!   pulls its image, so any news of those later stages proves a mount.
+//! - While another volume of the pod fails, such as a missing Secret, the kubelet reaches no later stage, so no proof can
+//!   appear. But the kubelet repeats each failed mount. If only the other volume still fails, the data volume may work.
 //!
 //! The operator therefore records the first failure on the PVC, and removes the record at the first proof of a mount.
 
@@ -21,8 +23,9 @@ use super::children::pod_condition;
 use crate::api::keys::VOLUME_FAILURE;
 use crate::pods::Occurrence;
 
-/// A healthy pod may need this long to get its node and its volume, however short `repair.after` is.
-pub(super) const START_TIME_MAX: SignedDuration = SignedDuration::from_secs(30);
+/// A healthy pod may need this long to attach its volume. The kubelet also repeats a failed mount within this time,
+/// because its longest pause is about two minutes.
+const ATTEMPT_TIME_MAX: SignedDuration = SignedDuration::from_mins(5);
 /// The age at which the operator renews [`VolumeFailure::confirmed`].
 const CONFIRM_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 /// The longest time without a confirmation after which a record still applies to another pod. During a longer outage of
@@ -83,25 +86,25 @@ pub(super) struct History<'a> {
 impl History<'_> {
     /// Returns the next record of the PVC.
     pub(super) fn failure(&self) -> Option<VolumeFailure> {
-        let worked = self.last_success();
-        let noted = VolumeFailure::noted_on(self.claim).filter(|noted| {
-            let is_recent = self.now.duration_since(noted.confirmed) < UNCONFIRMED_TIME_MAX;
-            noted.since > worked && (is_recent || self.is_present_pod(&noted.pod))
-        });
-        let failures = || self.data_failures().filter(|event| event.last > worked);
+        let noted = VolumeFailure::noted_on(self.claim).filter(|noted| self.still_applies(noted));
 
-        // If an Event began before the last success, only its last repetition is known to have followed that success.
-        let first_known =
-            |event: &Occurrence| if event.first > worked { event.first } else { event.last };
-        let since =
-            failures().map(first_known).chain(noted.iter().map(|noted| noted.since)).min()?;
+        // The operator may have seen a mount of which no Event tells. The Events of an earlier pod must not revive the
+        // failure before that mount, so only the record carries a failure from one pod to the next.
+        let failures = Vec::from_iter(self.data_failures().filter(|event| {
+            self.is_present_pod(&event.uid)
+                && event.last > self.last_success(event.reason == FAILED_ATTACH)
+        }));
+        let latest = failures.iter().max_by_key(|event| event.last);
+        let first = failures.iter().filter_map(|event| self.first_certain_time(event)).min();
+        let first = first.or(latest.map(|event| event.last));
+        let since = first.into_iter().chain(noted.as_ref().map(|noted| noted.since)).min()?;
 
         // Each change of the record is a write, which triggers another reconcile.
         let confirmed = noted.as_ref().map(|noted| noted.confirmed);
         let confirmed = confirmed
             .filter(|time| self.now.duration_since(*time) < CONFIRM_INTERVAL)
             .unwrap_or(self.now);
-        Some(match failures().max_by_key(|event| (event.last, self.is_present_pod(&event.uid))) {
+        let failure = match latest {
             Some(latest) => VolumeFailure {
                 since,
                 confirmed,
@@ -110,7 +113,8 @@ impl History<'_> {
                 note: latest.note.clone(),
             },
             None => VolumeFailure { confirmed, ..noted? },
-        })
+        };
+        (self.overtaken_by(&failure) <= ATTEMPT_TIME_MAX).then_some(failure)
     }
 
     /// Returns whether a recorded failure is what keeps the present pod from running.
@@ -120,16 +124,42 @@ impl History<'_> {
             pod_condition(self.pod, "PodScheduled").filter(|found| found.status == "True");
         let scheduled = scheduled.and_then(|found| found.last_transition_time.as_ref());
         let had_its_chance = self.is_present_pod(&failure.pod)
-            || scheduled.is_some_and(|time| self.now.duration_since(time.0) > START_TIME_MAX);
+            || scheduled.is_some_and(|time| self.now.duration_since(time.0) > ATTEMPT_TIME_MAX);
+        had_its_chance && self.overtaken_by(failure).is_zero()
+    }
 
-        // While a ConfigMap or a Secret fails, the kubelet reaches no later stage, so no proof of a mount can appear.
-        // But the kubelet repeats each failed mount. If only the other volume still fails, the data volume may work.
-        let last_of_data =
-            self.data_failures().map(|event| event.last).max().unwrap_or(failure.since);
-        let is_overtaken = self.events.iter().any(|event| {
-            event.reason == FAILED_MOUNT && !self.names_volume(event) && event.last > last_of_data
-        });
-        had_its_chance && (failure.is_attach_failure || !is_overtaken)
+    /// Returns whether nothing suggests that the volume has worked since a recorded failure began.
+    fn still_applies(&self, noted: &VolumeFailure) -> bool {
+        // The present pod repeats its failure and so ends a doubt. An earlier pod cannot.
+        let is_recent = self.now.duration_since(noted.confirmed) < UNCONFIRMED_TIME_MAX;
+        let is_heritable = is_recent && self.overtaken_by(noted).is_zero();
+        noted.since > self.last_success(noted.is_attach_failure)
+            && (is_heritable || self.is_present_pod(&noted.pod))
+    }
+
+    /// Returns the earliest time of an Event after which the volume cannot have worked unnoticed.
+    fn first_certain_time(&self, event: &Occurrence) -> Option<Timestamp> {
+        let worked = self.last_success(event.reason == FAILED_ATTACH);
+        let is_certain =
+            |time: &Timestamp| *time > worked && Some(*time) >= self.last_other_failure();
+        [event.first, event.last].into_iter().find(is_certain)
+    }
+
+    /// Returns for how long another volume has kept failing after the last failed mount of the data volume.
+    fn overtaken_by(&self, failure: &VolumeFailure) -> SignedDuration {
+        // Kubernetes does not repeat a failure to attach, and reports its end by an Event.
+        let Some(other) = self.last_other_failure().filter(|_| !failure.is_attach_failure) else {
+            return SignedDuration::ZERO;
+        };
+        let of_pod = self.data_failures().filter(|event| event.uid == failure.pod);
+        let last = of_pod.map(|event| event.last).max().unwrap_or(failure.since);
+        other.duration_since(last).max(SignedDuration::ZERO)
+    }
+
+    fn last_other_failure(&self) -> Option<Timestamp> {
+        let is_other =
+            |event: &&Occurrence| event.reason == FAILED_MOUNT && !self.names_volume(event);
+        self.events.iter().filter(is_other).map(|event| event.last).max()
     }
 
     fn is_present_pod(&self, uid: &str) -> bool {
@@ -148,11 +178,12 @@ impl History<'_> {
         volume.is_some_and(|name| event.note.contains(&format!("for volume \"{name}\"")))
     }
 
-    /// Returns the last time at which the volume is known to have been attached or mounted. Failures up to then are over.
-    fn last_success(&self) -> Timestamp {
+    /// Returns the time up to which all failures of this kind are over. A volume with a corrupt file system attaches to
+    /// each new node, so an attachment ends only a failure to attach.
+    fn last_success(&self, is_attach_failure: bool) -> Timestamp {
         let proves_success = |event: &&Occurrence| {
-            AFTER_MOUNT.contains(&&*event.reason)
-                || event.reason == ATTACHED && self.names_volume(event)
+            let proves_attachment = event.reason == ATTACHED && self.names_volume(event);
+            AFTER_MOUNT.contains(&&*event.reason) || is_attach_failure && proves_attachment
         };
         let mut times =
             Vec::from_iter(self.events.iter().filter(proves_success).map(|event| event.last));
@@ -208,12 +239,14 @@ mod tests {
     struct Member {
         pod: Pod,
         claim: PersistentVolumeClaim,
+        /// The Events that the last reconcile has seen. Those of an earlier pod stay until they expire.
+        events: Vec<Occurrence>,
     }
 
     impl Member {
         fn new() -> Self {
             let claim = from_value(json!({"metadata": {}, "spec": {"volumeName": "pv1"}})).unwrap();
-            let mut member = Self { pod: Pod::default(), claim };
+            let mut member = Self { pod: Pod::default(), claim, events: Vec::new() };
             member.replace_pod("first", 0, json!([]));
             member
         }
@@ -231,16 +264,17 @@ mod tests {
             minute: i64,
             events: &[((&str, &str), i64, i64)],
         ) -> Option<i64> {
-            let events =
-                Vec::from_iter(events.iter().map(|((reason, note), first, last)| Occurrence {
-                    uid: self.pod.uid().unwrap(),
-                    reason: (*reason).to_owned(),
-                    note: (*note).to_owned(),
-                    first: at(*first),
-                    last: at(*last),
-                }));
-            let history =
-                History { pod: &self.pod, claim: &self.claim, events: &events, now: at(minute) };
+            let uid = self.pod.uid().unwrap();
+            self.events.retain(|event| event.uid != uid && event.last > at(minute - 60));
+            self.events.extend(events.iter().map(|((reason, note), first, last)| Occurrence {
+                uid: uid.clone(),
+                reason: (*reason).to_owned(),
+                note: (*note).to_owned(),
+                first: at(*first),
+                last: at(*last),
+            }));
+            let Self { pod, claim, events } = self;
+            let history = History { pod, claim, events, now: at(minute) };
             let failure = history.failure();
             let obstacle = failure.clone().filter(|failure| history.is_obstacle(failure));
             self.claim.metadata.annotations =
@@ -274,9 +308,47 @@ mod tests {
         assert_eq!(member.blocked_since(91, &[]), None, "the new pod may still mount the volume");
         assert_eq!(member.blocked_since(91, &[(HELD, 91, 91)]), Some(1));
         member.replace_pod("third", 92, json!([]));
-        assert_eq!(member.blocked_since(93, &[]), Some(1));
-        assert_eq!(member.blocked_since(94, &[(NO_ADDRESS, 94, 94)]), None);
+        assert_eq!(member.blocked_since(94, &[]), None, "a healthy attachment may be this slow");
+        assert_eq!(member.blocked_since(98, &[]), Some(1));
+        assert_eq!(member.blocked_since(99, &[(NO_ADDRESS, 99, 99)]), None);
         assert_eq!(member.blocked_since(200, &[]), None, "the proof of the mount has expired");
+    }
+
+    #[test]
+    fn failure_that_another_volume_has_overtaken_does_not_return() {
+        for minute in [4, 59] {
+            let mut member = Member::new();
+            assert_eq!(member.blocked_since(1, &[(DATA, 1, 1), (MAP, 1, 1)]), Some(1));
+            assert_eq!(member.blocked_since(minute, &[(DATA, 1, 1), (MAP, 1, minute)]), None);
+            let next = minute + 1;
+            member.replace_pod("drained", next, json!([]));
+            assert_eq!(member.blocked_since(next, &[(HELD, next, next)]), Some(next));
+        }
+
+        // After a reboot of the node, the same pod repeats its first Event.
+        let mut member = Member::new();
+        assert_eq!(member.blocked_since(1, &[(DATA, 1, 1), (MAP, 1, 1)]), Some(1));
+        assert_eq!(member.blocked_since(30, &[(DATA, 1, 1), (MAP, 1, 30)]), None);
+        assert_eq!(member.blocked_since(40, &[(DATA, 1, 40), (MAP, 1, 38)]), Some(40));
+    }
+
+    #[test]
+    fn event_of_an_earlier_pod_revives_no_failure() {
+        let mut member = Member::new();
+        assert_eq!(member.blocked_since(1, &[(DATA, 1, 1)]), Some(1));
+        // The kubelet has dropped the Events about this start.
+        member.replace_pod("first", 0, json!([{"name": "quorate", "state": {"running": {}}}]));
+        assert_eq!(member.blocked_since(3, &[(DATA, 1, 1)]), None);
+        member.replace_pod("second", 30, json!([]));
+        assert_eq!(member.blocked_since(30, &[(HELD, 30, 30)]), Some(30));
+    }
+
+    #[test]
+    fn attachment_ends_no_failure_to_mount() {
+        let mut member = Member::new();
+        assert_eq!(member.blocked_since(2, &[(FREED, 1, 1), (DATA, 2, 2)]), Some(2));
+        member.replace_pod("second", 5, json!([]));
+        assert_eq!(member.blocked_since(6, &[(FREED, 5, 5), (DATA, 6, 6)]), Some(2));
     }
 
     #[test]

@@ -6,8 +6,11 @@ use kube::{Client, ResourceExt as _};
 
 use crate::cluster::children::{is_ready, last_exit, ordinal_of, pod_condition, server_status};
 use crate::cluster::state::{Outages, Overdue, Subject};
-use crate::cluster::volume_failure::{History, START_TIME_MAX, VolumeFailure};
+use crate::cluster::volume_failure::{History, VolumeFailure};
 use crate::obstacles;
+
+/// A healthy pod may need this long to get its node and its volume, however short `repair.after` is.
+const START_TIME_MAX: SignedDuration = SignedDuration::from_secs(30);
 
 /// A cluster whose servers all run needs no request to Kubernetes.
 pub(super) async fn find(client: &Client, subject: &Subject, now: Timestamp) -> Outages {
