@@ -27,7 +27,11 @@ use crate::cluster::observed::{Member, Observed, Ordinal};
 const MOVE_S: i64 = 5;
 
 /// Returns the pods that leave the Service: the pods of removed members, and the pod of the next one.
-pub(crate) fn departing(cluster: &Cluster, observed: &Observed) -> BTreeSet<Ordinal> {
+pub(crate) fn departing(
+    cluster: &Cluster,
+    observed: &Observed,
+    is_class_outdated: bool,
+) -> BTreeSet<Ordinal> {
     if !observed.has_quorum || cluster.spec.hold().is_some() {
         return BTreeSet::new();
     }
@@ -38,10 +42,11 @@ pub(crate) fn departing(cluster: &Cluster, observed: &Observed) -> BTreeSet<Ordi
     };
     let others_serve = observed.voters().count() > 1 && observed.voters().all(serves);
 
-    // The planner replaces a member before it scales down.
+    // The planner replaces a member before it scales down, unless the new PVC would get an outdated class.
     let replaced = observed.voters().find(|member| Some(member.id) == desired.replace_member);
     let last = observed.voters().filter_map(|member| member.ordinal).max();
     let next = replaced
+        .filter(|_| !is_class_outdated)
         .and_then(|member| member.ordinal)
         .or(last.filter(|last| *last >= desired.replicas));
 
@@ -135,9 +140,10 @@ mod tests {
         let mut observed = outdated();
         for replicas in [3, 2] {
             cluster.desired.replicas = replicas;
-            assert_eq!(departing(&cluster, &observed), [1].into());
+            assert_eq!(departing(&cluster, &observed, false), [1].into());
         }
+        assert_eq!(departing(&cluster, &observed, true), [2].into(), "the replacement waits");
         observed.pods.get_mut(&0).unwrap().is_ready = false;
-        assert_eq!(departing(&cluster, &observed), [].into());
+        assert_eq!(departing(&cluster, &observed, false), [].into());
     }
 }

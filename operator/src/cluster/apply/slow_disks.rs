@@ -21,6 +21,7 @@ use kube::ResourceExt as _;
 use super::departures::departing;
 use crate::api::keys::{RESTART, SERVING_LABEL, SETTLED_TEMPLATE};
 use crate::cluster::desired::Cluster;
+use crate::cluster::manifests::successor::has_other_class;
 use crate::cluster::observed::{Member, Observed, Ordinal, quorum};
 use crate::cluster::replies::DiskRating;
 
@@ -53,8 +54,10 @@ impl SlowDisks {
             || !set.is_some_and(do_templates_serve);
         let leaving = if lacks_label { Vec::new() } else { leaving(cluster, observed, &ratings) };
         let out: BTreeSet<_> = leaving.into_iter().map(|at| cluster.pod_name(at)).collect();
-        let departing =
-            departing(cluster, observed).into_iter().filter(|_| !lacks_label && ratings.is_empty());
+        let is_class_outdated = set.is_some_and(|set| has_other_class(cluster, set));
+        let departing = departing(cluster, observed, is_class_outdated)
+            .into_iter()
+            .filter(|_| !lacks_label && ratings.is_empty());
         let departing: BTreeSet<_> = departing.map(|at| cluster.pod_name(at)).collect();
         let all_out = &out | &departing;
         // If an earlier pod has not returned yet, the Service would lack both that pod and the pods that leave now. So
