@@ -81,6 +81,7 @@ class RoutineScenarios:
             resize("20Ti", "20Ti")
             resize("100Mi", "20Ti")
             print("    " + says(name, f"{claim} still requests 20Ti"))
+            says(name, "a storage.size above 100Mi is accepted")
             # Older releases of Kubernetes lower no request.
             if int(json.loads(kubectl("version", "-o", "json"))["serverVersion"]["minor"].rstrip("+")) >= 32:
                 resize("200Mi", "200Mi")

@@ -44,11 +44,17 @@ impl Change {
                 format!("still requests {}, which Kubernetes did not lower", quantity(from_bytes))
             }
         };
+        // A user who only reverts the mistake meets this rule, and needs no new PVC.
+        let capacity = capacity_bytes(claim).filter(|bytes| *bytes >= cluster.storage_bytes);
+        let rule = capacity.filter(|_| self != Self::Raise).map(|bytes| {
+            format!("since Kubernetes 1.32, a storage.size above {} is accepted; ", quantity(bytes))
+        });
         let member = claim.annotations().get(MEMBER_ANNOTATION).map_or("ID", String::as_str);
         format!(
-            "{} {problem} ({reason}); to give its member a new PVC, run `kubectl -n {namespace} annotate qc {name} \
+            "{} {problem} ({reason}); {}to give its member a new PVC, run `kubectl -n {namespace} annotate qc {name} \
              --overwrite {REPLACE_MEMBER}={member}`",
-            claim.name_any()
+            claim.name_any(),
+            rule.unwrap_or_default()
         )
     }
 }
