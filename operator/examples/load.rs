@@ -6,6 +6,7 @@
 //! the last ten seconds: their 99th percentile, and the highest median of a writer.
 
 use std::collections::BTreeSet;
+use std::error::Error as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -74,6 +75,8 @@ impl Args {
 struct Written {
     acknowledged: Vec<String>,
     repeated: usize,
+    /// Calls that were sent on the next connection, because they [never left](was_never_sent) the client.
+    resent: usize,
     /// Writes that were not acknowledged within `WRITE_MAX`.
     failed: usize,
     /// When each write was acknowledged.
@@ -100,6 +103,16 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const WRITE_MAX: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Returns whether hyper has dropped a request from its queue, because the connection was closing.
+///
+/// When a member asks a client to reconnect, tonic may hand one more request to the old connection, which never sends it.
+/// No server can prevent that race. etcd's Go client sends such a request on the next connection and reports no error (a
+/// "transparent retry" of gRPC), so this program does the same, once for each write.
+fn was_never_sent(status: &tonic::Status) -> bool {
+    let mut causes = std::iter::successors(status.source(), |&error| error.source());
+    causes.any(|error| error.downcast_ref().is_some_and(hyper::Error::is_canceled))
+}
+
 async fn write(args: Args, prefix: String, until: Instant) -> Result<Written, Error> {
     // Each writer has its own connection, so that a Service spreads them over the members.
     let (mut kv, mut checked) = (args.connect()?, Instant::now());
@@ -125,11 +138,17 @@ async fn write(args: Args, prefix: String, until: Instant) -> Result<Written, Er
             break;
         }
         let key = format!("{prefix}{number:08}");
+        let mut has_resent = false;
         let is_acknowledged = loop {
             let request = PutRequest { key: key.clone().into(), ..PutRequest::default() };
             match tokio::time::timeout(CALL_TIMEOUT, kv.put(request)).await {
                 Ok(Ok(_)) => break true,
                 _ if started.elapsed() > WRITE_MAX => break false,
+                Ok(Err(error)) if was_never_sent(&error) && !has_resent => {
+                    has_resent = true;
+                    written.resent += 1;
+                    continue;
+                }
                 Ok(Err(error)) => eprintln!("a put failed: {error}"),
                 Err(_) => eprintln!("a put timed out"),
             }
@@ -184,7 +203,7 @@ async fn main() -> Result<(), Error> {
         .map(|writer| tokio::spawn(write(args.clone(), format!("{run}{writer}/"), until)))
         .collect();
     let (mut acknowledged, mut times) = (Vec::new(), Vec::new());
-    let (mut repeated, mut failed) = (0, 0);
+    let (mut repeated, mut resent, mut failed) = (0, 0, 0);
     let mut finals = Vec::new();
     for writer in writers {
         let written = writer.await??;
@@ -192,6 +211,7 @@ async fn main() -> Result<(), Error> {
         acknowledged.extend(written.acknowledged);
         times.extend(written.times);
         repeated += written.repeated;
+        resent += written.resent;
         failed += written.failed;
     }
     times.sort();
@@ -208,6 +228,7 @@ async fn main() -> Result<(), Error> {
     let report = json!({
         "acknowledged": acknowledged.len(),
         "repeated_calls": repeated,
+        "resent_calls": resent,
         "failed": failed,
         "lost": lost,
         "longest_gap_ms": gap.as_millis(),
