@@ -104,6 +104,19 @@ class RoutineScenarios:
             finally:
                 kubectl("delete", "qc", name)
 
+    def mistyped_class_in_roll(self):
+        """A corrected StorageClass takes effect although a roll waits for the member whose new PVC has the wrong class."""
+        with self.cluster("misled") as name:
+            patch(name, {"storage": {"storageClassName": "missing"}})
+            follow_quoted(until(60, "the members are listed", lambda: conditions(name).get("OldStorageClass"))["message"], "replace-member")
+            says(name, '"missing" not found')
+            before = uids(name)
+            annotate(name, "restart", "now")
+            until(60, "the roll has begun", lambda: uids(name) != before)
+            patch(name, {"storage": {"storageClassName": "local"}})
+            follow_quoted(says(name, "have never had a volume"), "delete pvc/")
+            rolled(name, before)
+
     def change_class(self):
         """The members move to another StorageClass one at a time and on request, without a failed put or a warning."""
         fast = {"provisioner": "lab/local", "volumeBindingMode": "WaitForFirstConsumer"}

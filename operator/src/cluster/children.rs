@@ -124,6 +124,16 @@ pub(crate) fn class_of(claim: &PersistentVolumeClaim) -> Option<&String> {
     claim.spec.as_ref()?.storage_class_name.as_ref()
 }
 
+/// Tells which PVCs of a cluster have never had a volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum UnboundClaims {
+    #[default]
+    None,
+    Some,
+    /// No member has ever run.
+    All,
+}
+
 /// Returns whether a PVC has never had a volume, and so has no data. A PVC keeps the name of its volume for ever.
 pub(crate) fn is_unbound(claim: &PersistentVolumeClaim) -> bool {
     let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
@@ -264,9 +274,14 @@ impl Children {
             .min()
     }
 
-    /// Returns whether no PVC of the cluster has ever had a volume, so that no member has ever run.
-    pub(crate) fn has_never_bound(&self) -> bool {
-        self.inventory.recorded_id.is_none() && self.claims.iter().all(is_unbound)
+    pub(crate) fn unbound(&self) -> UnboundClaims {
+        if self.inventory.recorded_id.is_none() && self.claims.iter().all(is_unbound) {
+            UnboundClaims::All
+        } else if self.claims.iter().any(is_unbound) {
+            UnboundClaims::Some
+        } else {
+            UnboundClaims::None
+        }
     }
 
     /// Returns the template from which Kubernetes creates the next PVC.

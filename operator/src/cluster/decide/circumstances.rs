@@ -9,7 +9,7 @@ use super::growth;
 use super::wait::Wait;
 use crate::api::keys::{ADOPTED_FROM, SEPARATE_COPY};
 use crate::api::v1alpha1::QuorateCluster;
-use crate::cluster::children::Children;
+use crate::cluster::children::{Children, UnboundClaims};
 use crate::cluster::inventory::Replacement;
 use crate::cluster::manifests::{self, successor};
 use crate::cluster::observed::Ordinal;
@@ -40,8 +40,7 @@ pub struct Circumstances {
     pub(crate) blocked: BTreeSet<Ordinal>,
     /// Whether the next PVC would get another StorageClass than the spec names.
     pub(crate) is_class_outdated: bool,
-    /// Whether no PVC of the cluster has ever had a volume.
-    pub(crate) has_never_bound: bool,
+    pub(crate) unbound: UnboundClaims,
 }
 
 impl Circumstances {
@@ -62,7 +61,7 @@ impl Circumstances {
                 .set
                 .as_ref()
                 .is_some_and(|set| successor::has_other_class(cluster, set)),
-            has_never_bound: children.has_never_bound(),
+            unbound: children.unbound(),
             is_separation_asked: is_separation_asked(object, children),
             origin: children.origin(&cluster.namespace),
             must_roll_first: must_roll_first(subject),

@@ -31,6 +31,7 @@ use self::members::plan;
 use self::restore::{Next, Rules};
 use self::step::{Plan, RestoreStep, Step};
 use self::wait::Wait;
+use super::children::UnboundClaims;
 use super::desired::DesiredMembers;
 use super::observed::{Observed, Set};
 use super::secure::progress::{Progress, blocked};
@@ -113,9 +114,7 @@ fn for_members(
 ) -> Plan {
     // Kubernetes creates PVCs from the StatefulSet's template, so replace an outdated template before any step that
     // leads to a new PVC.
-    if circumstances.is_set_outdated
-        && may_recreate_set(desired, observed, circumstances.has_never_bound)
-    {
+    if circumstances.is_set_outdated && may_recreate_set(desired, observed, circumstances.unbound) {
         return Plan::Do(Step::RecreateSet);
     }
     // A copy of a cluster has a member list that names pods in another namespace. If a user asks to separate the copy,
@@ -150,14 +149,20 @@ fn for_members(
 pub(crate) fn may_recreate_set(
     desired: &DesiredMembers,
     observed: &Observed,
-    has_never_bound: bool,
+    unbound: UnboundClaims,
 ) -> bool {
     // During a roll, the StatefulSet is the only record of the template that worked.
-    let is_calm = |set: &Set| set.settled_template.is_none() && set.template == desired.template;
+    let is_calm = |set: &Set| {
+        // A roll waits for a member whose PVC gets no volume, and that PVC may be waiting for the new StatefulSet. So the
+        // step then goes ahead between two restarts. If the operator crashes in the middle of the step, the running pods
+        // stay as they are, but a deleted pod comes back with the desired template.
+        let may_be_stuck = unbound != UnboundClaims::None;
+        set.settled_template.is_none() && (set.template == desired.template || may_be_stuck)
+    };
     let would_return = !desired.is_refused
         && !desired.hibernated
         && observed.claims.values().all(|claim| claim.foreign.is_none());
-    let is_safe = (observed.has_quorum || has_never_bound)
+    let is_safe = (observed.has_quorum || unbound == UnboundClaims::All)
         && observed.copied_from.is_none()
         && observed.set.as_ref().is_some_and(is_calm);
     is_safe && would_return

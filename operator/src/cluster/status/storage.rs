@@ -101,6 +101,7 @@ mod tests {
 
     use super::*;
     use crate::api::v1alpha1::QuorateCluster;
+    use crate::cluster::children::UnboundClaims;
     use crate::cluster::manifests::successor::successor;
     use crate::cluster::manifests::tests::object;
     use crate::cluster::manifests::{claim, stateful_set};
@@ -149,7 +150,8 @@ mod tests {
     fn only_claims_without_a_volume_may_be_deleted() {
         let (_, cluster) = with_class(Some("fast"));
         let mut children = children(1);
-        assert!(!children.has_never_bound() && self::children(0).has_never_bound());
+        let unbound = [0, 1, 3].map(|bound| self::children(bound).unbound());
+        assert_eq!(unbound, [UnboundClaims::All, UnboundClaims::Some, UnboundClaims::None]);
         assert_eq!(unbound_claims(&with_class(Some("slow")).1, &children), None);
         assert_eq!(unbound_claims(&cluster, &children), None, "the template has the former class");
         children.set = children.set.map(|set| successor(&cluster, &set));

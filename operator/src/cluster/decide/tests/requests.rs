@@ -2,6 +2,7 @@
 
 use k8s_openapi::jiff::Timestamp;
 
+use crate::cluster::children::UnboundClaims;
 use crate::cluster::decide::members::plan;
 use crate::cluster::decide::step::{Plan, Step};
 use crate::cluster::decide::wait::Wait;
@@ -59,7 +60,23 @@ fn only_a_requested_replacement_waits_for_the_new_class() {
 fn set_is_recreated_without_a_quorum_only_if_no_claim_was_bound() {
     let (cluster, mut observed) = replacing(3);
     observed.has_quorum = false;
-    let allowed = [false, true]
-        .map(|has_never_bound| may_recreate_set(&cluster.desired, &observed, has_never_bound));
-    assert_eq!(allowed, [false, true]);
+    assert_eq!(may_recreate(&cluster, &observed), [false, false, true]);
+}
+
+#[test]
+fn roll_that_waits_for_an_unbound_claim_lets_the_set_be_recreated() {
+    let (mut cluster, mut observed) = replacing(3);
+    cluster.desired.template = "new".to_owned();
+    assert_eq!(may_recreate(&cluster, &observed), [false, true, true]);
+
+    // While a pod restarts, the StatefulSet is the only record of the template that worked.
+    let set = observed.set.as_mut().unwrap();
+    set.settled_template = Some(std::mem::replace(&mut set.template, "new".to_owned()));
+    assert_eq!(may_recreate(&cluster, &observed), [false; 3]);
+}
+
+/// Returns whether the StatefulSet may be recreated if no PVC, some PVCs or all PVCs are unbound.
+fn may_recreate(cluster: &Cluster, observed: &Observed) -> [bool; 3] {
+    [UnboundClaims::None, UnboundClaims::Some, UnboundClaims::All]
+        .map(|unbound| may_recreate_set(&cluster.desired, observed, unbound))
 }
