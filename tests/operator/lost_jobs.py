@@ -14,7 +14,7 @@ import time
 import volumes
 from accidents import follow_quoted
 from backups import change, complete, condition, scheduled, shows, start
-from kube import NAMESPACE, apply, check, cluster, conditions, get, iptables_for, kubectl, patch, ready, run, temporary, until
+from kube import NAMESPACE, annotate, apply, check, cluster, conditions, get, iptables_for, kubectl, patch, ready, run, temporary, until
 from rollback import etcdctl, keys
 from security import manifest
 from successors import lose
@@ -46,7 +46,7 @@ class FrozenPod:
     """Stops the command of a running pod, as a suspended virtual machine would."""
 
     def __init__(self, pod):
-        self.name = pod["metadata"]["name"]
+        self.name, self.spec = pod["metadata"]["name"], pod["spec"]
         self.process = until(10, f"the command of {self.name} is found", lambda: self.find(pod["metadata"]["uid"]))
         self.report = (self.process / "root/dev/termination-log").open()
         os.kill(int(self.process.name), signal.SIGSTOP)
@@ -65,6 +65,13 @@ class FrozenPod:
         until(60, f"the command of {self.name} exits", lambda: not self.process.exists())
         with self.report:
             print(f"    the late pod {self.name} reports {self.report.read()[:200]}")
+
+    def repeat(self):
+        """Runs the command again in another pod, as if it had been frozen before it started. Returns its report."""
+        name = f"{self.name}-again"
+        with temporary("v1", "Pod", name, spec=self.spec | {"nodeName": None, "affinity": None, "tolerations": None}):
+            state = lambda: get("pod", name)["status"].get("containerStatuses", [{}])[0].get("state", {})
+            return json.loads(until(60, f"{name} exits", lambda: state().get("terminated"))["message"])
 
 
 class SpareNode:
@@ -174,6 +181,10 @@ class LostJobScenarios:
             node.reach_bucket()
             for pod in late:
                 pod.wake()
+            # The timeout of the deletion has expired in its sleep, so it has exited before it reached the bucket.
+            report = late[0].repeat()
+            print(f"    the repeated deletion reports {report}")
+            check(report.get("fault") in (None, "MissingSnapshot"), "the late deletion has not run to its end")
             until(60, "no backup runs", lambda: all(status.get("phase") == "Complete" for status in backups_of(name).values()))
             place = f"s3://backups/{target['s3']['prefix']}"
             listed = json.loads(self.snapshot_command("stranded-list", "list", place, "--write-out=json"))["backups"]
@@ -182,7 +193,7 @@ class LostJobScenarios:
             self.snapshot_command("stranded-verify", "verify", complete(save)["location"])
 
     def stranded_restore(self):
-        """A node is lost under two restores. A retry within its Job goes on, and `fromNewest` names the way out."""
+        """A node is lost under two restores. No member or Job starts beside a lost pod, and the status names the way out."""
         name, retried = "marooned", "marooned-retried"
         with contextlib.ExitStack() as undo:
             target = self.leave_backup(name, undo)
@@ -197,12 +208,14 @@ class LostJobScenarios:
             node.cut_kubelet()
             check("kubectl" not in says(name, f"waits for the lost node {node.name}"), "the command comes before repair.after")
 
-            # The first pod wakes up beside the retry, on the same network volume.
-            until(60, "the retry has started", lambda: any(pod["status"]["phase"] != "Pending" for pod in pods_of(f"{retried}-restore") if pod["metadata"]["name"] != late.name))
+            # The retry fills the network volume, and the first pod wakes up afterwards.
+            until(90, "the retry has succeeded", lambda: get("job", f"{retried}-restore")["status"].get("succeeded"))
+            for_retried = says(retried, "kubectl")
+            print(f"    {for_retried}")
+            check("pvc/" not in for_retried, "the status advises the deletion of the filled PVC")
+            check(not get("sts", "", f"--field-selector=metadata.name={retried}")["items"], "a member starts beside the lost pod")
             node.reach_bucket()
             late.wake()
-            ready(retried)
-            check(keys(retried) == ["kept"] and get("pod", late.name), "the key is gone, or the lost pod")
 
             # The operator has tried to replace the failed Job, and waits for its pod.
             until(60, "the Job is being deleted", lambda: get("job", f"{name}-restore")["metadata"].get("deletionTimestamp"))
@@ -211,8 +224,32 @@ class LostJobScenarios:
             check([pod["metadata"]["name"] for pod in pods_of(f"{name}-restore")] == [lost.name], "another pod has got the PVC")
             check("deletionTimestamp" not in get("pvc", f"data-{name}-0")["metadata"], "the operator has deleted the PVC")
             node.power_off()
-            follow_quoted(message, "delete")
+            for restored, advice in ((name, message), (retried, for_retried)):
+                follow_quoted(advice, "delete")
+                ready(restored)
+                check(keys(restored) == ["kept"], "the key is gone")
+
+    def stranded_restore_in_place(self):
+        """A node is lost under a restore with the same name. The status names the way out, also after a user deletes the Job."""
+        name = "grounded"
+        with contextlib.ExitStack() as undo:
+            self.leave_backup(name, undo)
+            apply(cluster(name, 1, repair={"after": "10s"}))
             ready(name)
+            node = undo.enter_context(SpareNode(self, 8))
+            patch(name, {"scheduling": node.scheduling()})
+            annotate(name, "restore", json.dumps({"replaces": ready(name)["clusterID"], "backupRef": {"name": name}}))
+            lost = node.running_pod(f"{name}-restore")["metadata"]["name"]
+            node.power_off()
+            restore = lambda: get("qc", name)["status"]["restore"]
+            until(90, "the status names the command", lambda: "kubectl" in restore()["message"])
+            kubectl("delete", "job", f"{name}-restore")
+            until(60, "the next Job is refused", lambda: restore()["phase"] == "Pending" and "kubectl" in restore()["message"])
+            message = restore()["message"]
+            print(f"    {message}")
+            check([pod["metadata"]["name"] for pod in pods_of(f"{name}-restore")] == [lost], "another pod has got the PVC")
+            follow_quoted(message, "delete")
+            until(120, "the restore is complete", lambda: restore()["phase"] == "Complete")
             check(keys(name) == ["kept"], "the key is gone")
 
     def restore_without_node(self):

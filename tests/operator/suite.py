@@ -770,6 +770,7 @@ GROUPS = [
     ["unmountable", "unmountable_majority", "unrecoverable", "service_settings"],
     # The first four add a node each. Kubernetes slows its evictions down once most nodes are unreachable.
     ["stranded_backup", "stranded_restore", "restore_without_node", "evicted_jobs", "foreign_service", "awaited_node"],
+    ["stranded_restore_in_place", "mistyped_class_in_roll"],
     ["passing_mount_failure", "recurring_mount_failure", "multi_attach", "foreign_finalizer", "replace_only_member"],
     ["refused_step", "evict_crashing_member", "mistyped_size", "mistyped_class", "rollout_restart", "quiet_first_backup"],
     ["lose_everything"],
@@ -791,6 +792,7 @@ NEED_LAB = [
     "rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes",
     "unmountable", "unmountable_majority", "lose_zone", "colocated", "rewritten_config_map",
     "stranded_backup", "stranded_restore", "restore_without_node", "evicted_jobs",
+    "stranded_restore_in_place", "mistyped_class_in_roll",
     "change_class", "mistyped_class", "mistyped_size", "recurring_mount_failure",
 ]
 # These start dozens of clusters, so they need optimized members, and run only if the command line names them.

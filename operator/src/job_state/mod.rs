@@ -21,8 +21,10 @@
 //! - **A deletion** removes a name that is never used again, and whose record no longer counts as a backup. It prunes an
 //!   archive only after it has announced its victims and listed the archive again.
 //! - **A verification or a check** only reads.
-//! - **A restore** writes to a PVC. So the operator starts no other Job on that PVC while the pod exists. A retry within
-//!   the Job waits for the lock of the data directory, and no restore touches data on which a member has run.
+//!
+//! **A restore** is the exception, because it writes to a PVC. A retry within the Job waits for the lock of the data
+//! directory, but on a file system like NFS, the lock of a frozen pod expires. So while the lost pod exists, the operator
+//! starts no other Job on that PVC, and [no member either](JobState::end_of_restore).
 //!
 //! # Retries
 //!
@@ -145,6 +147,11 @@ impl JobState {
         self.phase.result().filter(|_| !matches!(self.phase, JobPhase::Stopping(_)))
     }
 
+    /// Returns the result of a Job that fills a PVC. A success does not count while a lost pod may still write there.
+    pub(crate) fn end_of_restore(&self) -> Option<End> {
+        self.end().filter(|_| self.phase != JobPhase::Stranded(End::Complete))
+    }
+
     /// Returns whether the Job has a result, but Kubernetes would never end it. The caller deletes such a Job after it has
     /// recorded the result. The header of this module says why that is safe.
     pub(crate) fn never_ends(&self) -> bool {
@@ -166,11 +173,16 @@ impl JobState {
         }
         let lost = pods.iter().rfind(|pod| is_unfinished(pod)).filter(|_| self.is_stranded());
         let count = job.status.as_ref().and_then(|status| status.failed).unwrap_or(0);
-        Some(match lost.and_then(|pod| Some((pod.name_any(), node_of(pod)?))) {
-            Some((pod, node)) => format!("the pod {pod} was lost with the node {node}"),
+        let text = match lost.and_then(|pod| Some((pod.name_any(), node_of(pod)?))) {
+            Some((pod, node)) => {
+                return Some(format!("the pod {pod} was lost with the node {node}"));
+            }
             None if count > 1 => format!("the Job's pod was evicted or deleted {count} times"),
             None => "the Job's pod was evicted or deleted".to_owned(),
-        })
+        };
+        // The kubelet says which resource its node has lacked, and the Job itself may have used that resource up.
+        let cause = pods.iter().rev().find_map(|pod| pod.status.as_ref()?.message.as_ref());
+        Some(cause.map(|cause| format!("{text}: {cause}")).unwrap_or(text))
     }
 }
 

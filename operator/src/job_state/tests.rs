@@ -110,6 +110,25 @@ fn only_a_lost_node_ends_the_wait_for_a_terminating_pod() {
 }
 
 #[test]
+fn restore_is_unfinished_while_a_lost_pod_may_write() {
+    let end = |case| recorded(case)[1].state().end_of_restore();
+    assert_eq!(end("retry succeeded, and first pod is lost"), None);
+    assert_eq!(end("retry succeeded, and first pod has returned"), Some(Complete));
+    assert_eq!(end("only pod is lost"), Some(Failed));
+}
+
+#[test]
+fn eviction_by_the_kubelet_is_quoted() {
+    let words = "The node was low on resource: ephemeral-storage.";
+    let [_, mut record] = recorded("retry runs, and first pod is lost");
+    let [_, Record { job, .. }] = recorded("only pod was evicted");
+    record.job = job;
+    record.pods[0].status.as_mut().unwrap().message = Some(words.to_owned());
+    let text = record.state().describe_failure(&record.job, &record.pods).unwrap();
+    assert_eq!(text, format!("the Job's pod was evicted or deleted: {words}"));
+}
+
+#[test]
 fn pod_may_wait_ten_minutes_for_a_node_but_not_for_a_missing_claim() {
     for mut record in recorded("pod has no node") {
         assert!(record.state_after(500).awaits_new_node());

@@ -82,6 +82,7 @@ EXPECTED: dict[str, Expected] = {
     "locked_out": {"denied": OUTAGE | {"AccessDenied"}, "locked": OUTAGE | {"CertificateProblem", "HandshakeFailed"}},
     "mistyped_tag": {"mistyped": OUTAGE | REFUSED},
     "mistyped_class": {"misclassed": NONE, "declassed": NONE},
+    "mistyped_class_in_roll": {"misled": REPAIR},
     "evict_crashing_member": {"crashing": OUTAGE},
     "own_secrets": {"own": {"CertificateProblem"}},
     "passwords": {"logins": REFUSED, "relogin": NONE},
@@ -152,7 +153,8 @@ EXPECTED: dict[str, Expected] = {
     "rewind": {"shop": {"NewerBackup"}, "drill": {"RestoreFailed"}},
     "standby": {"original": NONE, "standby": {"BootstrapInDoubt"}},
     "stranded_backup": {"stranded": NONE},
-    "stranded_restore": {"marooned": {"BootstrapFailed"}, "marooned-retried": NONE},
+    "stranded_restore": {"marooned": {"BootstrapFailed"}, "marooned-retried": {"BootstrapFailed"}},
+    "stranded_restore_in_place": {"grounded": OUTAGE},
     "unrecoverable": {"doomed": SCHEDULE},
     "wrong_target": {"astray": SCHEDULE},
 }

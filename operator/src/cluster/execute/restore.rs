@@ -5,6 +5,7 @@ use std::time::Duration;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::{Job as KubeJob, JobSpec};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use quorate_proto::targets::REPLACES_VARIABLE;
@@ -53,9 +54,14 @@ impl Executor<'_> {
 
     /// Fails while a pod of an earlier restore Job may still write to a PVC, as after a user has deleted that Job.
     pub(super) async fn check_unused(&self, claim: &str) -> Result<(), StepError> {
-        let pods = lost_restore::pods_on(&self.context.client, self.cluster, claim).await?;
+        let client = &self.context.client;
+        let pods = lost_restore::pods_on(client, self.cluster, claim).await?;
         let Some(pod) = pods.first().map(Pod::name_any) else { return Ok(()) };
-        Err(StepError::TooEarly(format!("the pod {pod} of an earlier Job may still use {claim}")))
+        let lost = lost_restore::find(client, self.cluster, claim, Timestamp::now()).await?;
+        Err(StepError::TooEarly(match lost {
+            Some(lost) => lost.message,
+            None => format!("the pod {pod} of an earlier Job may still use {claim}"),
+        }))
     }
 
     /// Records a failed request on the live PVCs, which outlast the status. Returns whether a PVC still lacks the
@@ -222,17 +228,26 @@ mod tests {
 
     /// Takes a step for a cluster with this request, and returns the body of its write.
     async fn written(request: Value, step: &RestoreStep) -> Value {
+        attempt(request, step, json!([])).await.0
+    }
+
+    /// Takes a step beside these pods of restore Jobs, whose nodes have long been lost. Also returns the step's error.
+    async fn attempt(request: Value, step: &RestoreStep, pods: Value) -> (Value, String) {
         let writes = Arc::new(Mutex::new(Value::Null));
         let last = Arc::clone(&writes);
         let server = tower::service_fn(move |request: http::Request<Body>| {
             let last = Arc::clone(&last);
+            let pods = pods.clone();
             async move {
                 let (code, reply) = if request.method() != Method::GET {
                     let body = request.into_body().collect_bytes().await.unwrap();
                     *last.lock().unwrap() = serde_json::from_slice(&body).unwrap();
                     (409, json!({"reason": "Conflict", "code": 409}))
                 } else if request.uri().path().ends_with("/pods") {
-                    (200, json!({"metadata": {}, "items": []}))
+                    (200, json!({"metadata": {}, "items": pods}))
+                } else if request.uri().path().contains("/nodes/") {
+                    let ready = json!({"type": "Ready", "status": "Unknown", "lastTransitionTime": Timestamp::UNIX_EPOCH});
+                    (200, json!({"metadata": {}, "status": {"conditions": [ready]}}))
                 } else if request.uri().path().ends_with("/nightly") {
                     let spec = json!({
                         "clusterRef": {"name": "demo"},
@@ -260,8 +275,8 @@ mod tests {
         observe::restore::request(&context.client, &subject, &mut seen).await.unwrap();
         let result =
             Executor::new(&context, &subject, &seen, &Members::new()).execute_restore(step).await;
-        assert!(result.is_err(), "the conflict is reported");
-        writes.lock().unwrap().take()
+        let error = result.expect_err("the conflict is reported").to_string();
+        (writes.lock().unwrap().take(), error)
     }
 
     fn volume() -> Volume {
@@ -298,6 +313,20 @@ mod tests {
                 env.iter().any(|it| it["valueFrom"]["secretKeyRef"]["name"] == secret),
                 "{env:?}"
             );
+        }
+    }
+
+    #[tokio::test]
+    async fn no_job_starts_beside_the_pod_of_a_deleted_job() {
+        let snapshot = json!({"name": "n", "target": {"s3": {"bucket": "b"}}});
+        let data = json!({"name": "data", "persistentVolumeClaim": {"claimName": volume().name}});
+        let step = RestoreStep::StartJob { volume: volume(), source: None };
+        for (node, words) in [(None, "may still use"), (Some("dead"), "delete pod/first --force")] {
+            let spec = json!({"containers": [], "nodeName": node, "volumes": [data]});
+            let pods = json!([{"metadata": {"name": "first"}, "spec": spec}]);
+            let request = json!({"replaces": "a", "snapshot": snapshot});
+            let (write, error) = attempt(request, &step, pods).await;
+            assert!(write.is_null() && error.contains(words), "{write} {error}");
         }
     }
 

@@ -250,9 +250,6 @@ impl Executor<'_> {
 
     /// Deletes the finished restore Job. As long as the Job's pod exists, Kubernetes keeps the first member's PVC, even
     /// if a user deletes that PVC.
-    ///
-    /// An earlier pod of the Job may still run on a lost node. It cannot harm the member, because a restore never
-    /// replaces the finished data directory that the successful pod has left.
     async fn delete_restore(&self) -> Result<(), StepError> {
         if self.seen.observed.restore == Some(Restore::Done) {
             let params = DeleteParams::background();

@@ -38,9 +38,8 @@ pub(crate) async fn pods_on(
 
 /// Returns the lost node that keeps a restore from filling a PVC.
 ///
-/// The result may advise the deletion of that PVC. So call this only for a PVC on which no member has run, and which no
-/// Job has filled.
-pub(super) async fn find(
+/// The result may advise the deletion of that PVC. So call this only for a PVC on which no member has run.
+pub(crate) async fn find(
     client: &Client,
     cluster: &Cluster,
     claim: &str,
@@ -105,9 +104,10 @@ fn describe(
     let mut objects = Vec::from_iter(claim.map(|claim| format!("pvc/{claim} job/{job}")));
     objects.extend(pod.map(|pod| format!("pod/{pod} --force")));
     let condition = if pod.is_some() { "is off for good" } else { "does not return" };
+    let effect = if claim.is_some() { "starts over" } else { "goes on" };
     let message = format!(
         "{message}; if the node {condition}, run `kubectl -n {namespace} delete {} --ignore-not-found`, and the \
-         restore starts over",
+         restore {effect}",
         objects.join(" ")
     );
     LostRestore { message, is_overdue: true }

@@ -108,10 +108,9 @@ async fn read_job(
     let mut message = message.filter(|_| end.is_some() || success.is_none()).map(jobs::explained);
     // No member has run on a staged PVC, and a restore can fill another one.
     let mut staged = children.inventory.volumes.iter().filter(|found| found.role == Role::Staged);
-    if let Some(staged) = staged.find(|found| found.uid == volume)
-        && end.is_none()
-        && success.is_none()
-    {
+    let staged = staged.find(|found| found.uid == volume);
+    let end = if staged.is_some() { state.end_of_restore() } else { end };
+    if let Some(staged) = staged.filter(|_| end.is_none()) {
         let lost = lost_restore::find(client, cluster, &staged.name, Timestamp::now()).await?;
         message = lost.map(|lost| lost.message).or(message);
     }

@@ -143,7 +143,7 @@ async fn read_from_backup(
     let job = job.filter(|job| !waits_with_old_settings(job, cluster));
     // A PVC without a Job may be left from an attempt that was interrupted before it created the Job.
     let Some(job) = job else { return usable_restore(client, cluster).await };
-    let Outcome { state, end, message, remark, success, .. } = Outcome::of(client, &job).await?;
+    let Outcome { state, message, remark, success, .. } = Outcome::of(client, &job).await?;
     start.exhausted_job = state.is_exhausted.then(|| job.clone());
     let key = cluster.spec.bootstrap.from_backup.as_ref().and_then(FromBackup::encryption);
     let is_corrected = cluster.restored_archive().is_some_and(|archive| {
@@ -151,7 +151,7 @@ async fn read_from_backup(
             archive.target.is_some() && backup::job::encryption_of(&job).as_ref() != key;
         has_other_key || job.annotations().get(TEMPLATE_LABEL) != Some(&cluster.restore_settings())
     });
-    Ok(Some(match end {
+    Ok(Some(match state.end_of_restore() {
         None => {
             start.obstacle = remark.or(message).filter(|_| success.is_none());
             Restore::Running
