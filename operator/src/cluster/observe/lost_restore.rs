@@ -99,15 +99,16 @@ fn describe(
         return LostRestore { message, is_overdue: false };
     }
 
-    // The PVC comes first. Otherwise the operator could start the next Job on the old PVC.
+    // The PVC comes first. Otherwise the operator could start the next Job on the old PVC. Both return under the same
+    // names, so kubectl must not wait for them to vanish.
     let job = cluster.restore_name();
     let mut objects = Vec::from_iter(claim.map(|claim| format!("pvc/{claim} job/{job}")));
     objects.extend(pod.map(|pod| format!("pod/{pod} --force")));
     let condition = if pod.is_some() { "is off for good" } else { "does not return" };
     let effect = if claim.is_some() { "starts over" } else { "goes on" };
     let message = format!(
-        "{message}; if the node {condition}, run `kubectl -n {namespace} delete {} --ignore-not-found`, and the \
-         restore {effect}",
+        "{message}; if the node {condition}, run `kubectl -n {namespace} delete {} --ignore-not-found \
+         --wait=false`, and the restore {effect}",
         objects.join(" ")
     );
     LostRestore { message, is_overdue: true }
@@ -165,7 +166,9 @@ mod tests {
         let Some(LostRestore { message, is_overdue }) = found else { return "none".to_owned() };
         assert_eq!(is_overdue, message.contains('`'), "{message}");
         let command = message.split('`').nth(1).unwrap_or("wait");
-        command.replace("kubectl -n shop delete ", "").replace(" --ignore-not-found", "")
+        command
+            .replace("kubectl -n shop delete ", "")
+            .replace(" --ignore-not-found --wait=false", "")
     }
 
     #[tokio::test]

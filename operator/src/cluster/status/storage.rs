@@ -54,8 +54,10 @@ pub(super) fn unbound_claims(cluster: &Cluster, children: &Children) -> Option<S
         None if cluster.spec.bootstrap == Bootstrap::default() => return None,
         None => vec![format!("job/{}", cluster.restore_name())],
     };
+    // The objects return at once under the same names, and kubectl may then wait for their deletion for ever.
     Some(format!(
-        "some PVCs have a former class or size, and have never had a volume; replace them by `kubectl -n {} delete pvc/{} {}`",
+        "some PVCs have a former class or size, and have never had a volume; replace them by `kubectl -n {} delete pvc/{} {} \
+         --wait=false`",
         cluster.namespace,
         names.join(" pvc/"),
         users.join(" ")
@@ -157,7 +159,7 @@ mod tests {
         children.set = children.set.map(|set| successor(&cluster, &set));
         let message = unbound_claims(&cluster, &children).unwrap();
         assert!(
-            message.ends_with("delete pvc/data-demo-1 pvc/data-demo-2 pod/demo-1 pod/demo-2`"),
+            message.contains("delete pvc/data-demo-1 pvc/data-demo-2 pod/demo-1 pod/demo-2 --"),
             "{message}"
         );
     }
