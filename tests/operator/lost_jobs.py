@@ -94,6 +94,8 @@ class SpareNode:
 
     def __exit__(self, *_):
         self.power_off()
+        # The lab keeps the node's network, and the kubelet of the next run must reach the API server.
+        self.filter("-F")
         kubectl("delete", "node", self.name, "--ignore-not-found")
         kubectl("delete", "pods", f"--field-selector=spec.nodeName={self.name}", "--force")
 
