@@ -27,7 +27,7 @@ IGNORE_EVICTIONS = {"rules": [{"action": "Ignore", "onPodConditions": [{"type": 
 
 
 def now():
-    return datetime.datetime.now(datetime.timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def until(what, holds):

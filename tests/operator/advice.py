@@ -6,7 +6,19 @@ import time
 
 import volumes
 from accidents import QUICK_REPAIR, follow_quoted, lose_directory, members
-from kube import annotate, check, claims, conditions, get, kubectl, patch, ready, temporary, uids, until
+from kube import (
+    annotate,
+    check,
+    claims,
+    conditions,
+    get,
+    kubectl,
+    patch,
+    ready,
+    temporary,
+    uids,
+    until,
+)
 from platforms import says
 from rollback import etcdctl, keys
 

@@ -14,7 +14,22 @@ import time
 import volumes
 from accidents import follow_quoted
 from backups import change, complete, condition, scheduled, shows, start
-from kube import NAMESPACE, annotate, apply, check, cluster, conditions, get, iptables_for, kubectl, patch, ready, run, temporary, until
+from kube import (
+    NAMESPACE,
+    annotate,
+    apply,
+    check,
+    cluster,
+    conditions,
+    get,
+    iptables_for,
+    kubectl,
+    patch,
+    ready,
+    run,
+    temporary,
+    until,
+)
 from rollback import etcdctl, keys
 from security import manifest
 from successors import lose

@@ -130,7 +130,7 @@ class RoutineScenarios:
                 check(f"of {name}-0, {name}-1, {name}-2 do not" in listed(), f"the list is wrong: {listed()}")
                 for ordinal in range(3):
                     follow_quoted(listed(), "replace-member")
-                    until(90, "the member has left the list", lambda: f"{name}-{ordinal}" not in listed())
+                    until(90, "the member has left the list", lambda pod=f"{name}-{ordinal}": pod not in listed())
                     ready(name)
             classes = {get("pvc", claim)["spec"]["storageClassName"] for claim in claims(name)}
             check(classes == {"fast"} and not listed(), f"the PVCs have {classes}")
