@@ -225,14 +225,15 @@ class LostJobScenarios:
             node.cut_kubelet()
             check("kubectl" not in says(name, f"waits for the lost node {node.name}"), "the command comes before repair.after")
 
-            # The retry fills the network volume, and the first pod wakes up afterwards.
+            # The first pod wakes up beside the retry, on the same network volume. Kubernetes does not learn of its exit.
+            until(60, "the retry has started", lambda: any(pod["status"]["phase"] != "Pending" for pod in pods_of(f"{retried}-restore") if pod["metadata"]["name"] != late.name))
+            node.reach_bucket()
+            late.wake()
             until(90, "the retry has succeeded", lambda: get("job", f"{retried}-restore")["status"].get("succeeded"))
             for_retried = says(retried, "kubectl")
             print(f"    {for_retried}")
             check("pvc/" not in for_retried, "the status advises the deletion of the filled PVC")
             check(not get("sts", "", f"--field-selector=metadata.name={retried}")["items"], "a member starts beside the lost pod")
-            node.reach_bucket()
-            late.wake()
 
             # The operator has tried to replace the failed Job, and waits for its pod.
             until(60, "the Job is being deleted", lambda: get("job", f"{name}-restore")["metadata"].get("deletionTimestamp"))
