@@ -239,7 +239,7 @@ mod tests {
     struct Member {
         pod: Pod,
         claim: PersistentVolumeClaim,
-        /// The Events that the last reconcile has seen. Those of an earlier pod stay until they expire.
+        /// The Events that the last reconcile has seen. An earlier pod leaves its Events here for an hour.
         events: Vec<Occurrence>,
     }
 
