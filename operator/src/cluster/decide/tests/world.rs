@@ -38,7 +38,7 @@ static CLUSTER: LazyLock<Cluster> = LazyLock::new(|| {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Requests {
     pub(crate) is_paused: bool,
-    /// Whether the size and the class in `storage` differ from those in the StatefulSet.
+    /// Whether `storage.size` differs from the size in the StatefulSet.
     pub(crate) is_resized: bool,
     /// Whether the cluster has the annotation `separate-copy`.
     pub(crate) separates: bool,

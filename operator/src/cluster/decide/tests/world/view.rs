@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::truth::tag;
 use super::{Data, Seen, SimClaim, SimMember, SimPod, World};
-use crate::cluster::children::UnboundClaims;
 use crate::cluster::decide::step::Plan;
 use crate::cluster::decide::{Choice, Circumstances, evidence, next_step};
 use crate::cluster::desired::DesiredMembers;
@@ -37,16 +36,8 @@ impl World {
     }
 
     fn circumstances(&self) -> Circumstances {
-        let is_set_outdated = self.set.is_some() && self.requests.is_resized;
-        // A new PVC gets its volume when its pod gets a node.
-        let is_unbound = |(ordinal, claim): (&Ordinal, &SimClaim)| {
-            claim.noted.is_none() && self.pods.get(ordinal).is_some_and(|pod| !pod.is_scheduled)
-        };
-        let has_unbound = self.claims.iter().any(is_unbound);
         Circumstances {
-            is_set_outdated,
-            is_class_outdated: is_set_outdated,
-            unbound: if has_unbound { UnboundClaims::Some } else { UnboundClaims::None },
+            is_set_outdated: self.set.is_some() && self.requests.is_resized,
             is_separation_asked: self.requests.separates,
             must_roll_first: self.frees_capacity(),
             replacement: self.replacement(),
