@@ -81,6 +81,7 @@ class RoutineScenarios:
             resize("20Ti", "20Ti")
             resize("100Mi", "20Ti")
             print("    " + says(name, f"{claim} still requests 20Ti"))
+            says(name, "a storage.size above 100Mi is accepted")
             # Older releases of Kubernetes lower no request.
             if int(json.loads(kubectl("version", "-o", "json"))["serverVersion"]["minor"].rstrip("+")) >= 32:
                 resize("200Mi", "200Mi")
@@ -103,6 +104,19 @@ class RoutineScenarios:
             finally:
                 kubectl("delete", "qc", name)
 
+    def mistyped_class_in_roll(self):
+        """A corrected StorageClass takes effect although a roll waits for the member whose new PVC has the wrong class."""
+        with self.cluster("misled") as name:
+            patch(name, {"storage": {"storageClassName": "missing"}})
+            follow_quoted(until(60, "the members are listed", lambda: conditions(name).get("OldStorageClass"))["message"], "replace-member")
+            says(name, '"missing" not found')
+            before = uids(name)
+            annotate(name, "restart", "now")
+            until(60, "the roll has begun", lambda: uids(name) != before)
+            patch(name, {"storage": {"storageClassName": "local"}})
+            follow_quoted(says(name, "have never had a volume"), "delete pvc/")
+            rolled(name, before)
+
     def change_class(self):
         """The members move to another StorageClass one at a time and on request, without a failed put or a warning."""
         fast = {"provisioner": "lab/local", "volumeBindingMode": "WaitForFirstConsumer"}
@@ -116,7 +130,7 @@ class RoutineScenarios:
                 check(f"of {name}-0, {name}-1, {name}-2 do not" in listed(), f"the list is wrong: {listed()}")
                 for ordinal in range(3):
                     follow_quoted(listed(), "replace-member")
-                    until(90, "the member has left the list", lambda: f"{name}-{ordinal}" not in listed())
+                    until(90, "the member has left the list", lambda pod=f"{name}-{ordinal}": pod not in listed())
                     ready(name)
             classes = {get("pvc", claim)["spec"]["storageClassName"] for claim in claims(name)}
             check(classes == {"fast"} and not listed(), f"the PVCs have {classes}")

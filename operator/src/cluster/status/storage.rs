@@ -54,8 +54,10 @@ pub(super) fn unbound_claims(cluster: &Cluster, children: &Children) -> Option<S
         None if cluster.spec.bootstrap == Bootstrap::default() => return None,
         None => vec![format!("job/{}", cluster.restore_name())],
     };
+    // The objects return at once under the same names, and kubectl may then wait for their deletion for ever.
     Some(format!(
-        "some PVCs have a former class or size, and have never had a volume; replace them by `kubectl -n {} delete pvc/{} {}`",
+        "some PVCs have a former class or size, and have never had a volume; replace them by `kubectl -n {} delete pvc/{} {} \
+         --wait=false`",
         cluster.namespace,
         names.join(" pvc/"),
         users.join(" ")
@@ -101,6 +103,7 @@ mod tests {
 
     use super::*;
     use crate::api::v1alpha1::QuorateCluster;
+    use crate::cluster::children::UnboundClaims;
     use crate::cluster::manifests::successor::successor;
     use crate::cluster::manifests::tests::object;
     use crate::cluster::manifests::{claim, stateful_set};
@@ -149,13 +152,14 @@ mod tests {
     fn only_claims_without_a_volume_may_be_deleted() {
         let (_, cluster) = with_class(Some("fast"));
         let mut children = children(1);
-        assert!(!children.has_never_bound() && self::children(0).has_never_bound());
+        let unbound = [0, 1, 3].map(|bound| self::children(bound).unbound());
+        assert_eq!(unbound, [UnboundClaims::All, UnboundClaims::Some, UnboundClaims::None]);
         assert_eq!(unbound_claims(&with_class(Some("slow")).1, &children), None);
         assert_eq!(unbound_claims(&cluster, &children), None, "the template has the former class");
         children.set = children.set.map(|set| successor(&cluster, &set));
         let message = unbound_claims(&cluster, &children).unwrap();
         assert!(
-            message.ends_with("delete pvc/data-demo-1 pvc/data-demo-2 pod/demo-1 pod/demo-2`"),
+            message.contains("delete pvc/data-demo-1 pvc/data-demo-2 pod/demo-1 pod/demo-2 --"),
             "{message}"
         );
     }
