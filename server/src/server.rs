@@ -124,6 +124,7 @@ impl ServerError {
 /// # Errors
 /// Returns the reason, which the caller prints. The process then exits with [`ServerError::exit_code`].
 pub fn run(config: &Config) -> Result<(), ServerError> {
+    crate::telemetry::name_member(&config.member.name);
     // This thread serves the peers, and also the clients unless they have threads of their own.
     let runtime = net::runtime()?;
     let result = migration::run_before_tls(config).and_then(|()| runtime.block_on(serve(config)));

@@ -418,6 +418,7 @@ fn rotate(
 }
 
 fn traces(settings: &Settings) -> Result<Option<TraceConfig>, ConfigError> {
+    const ADDRESS: &str = "distributed-tracing-address";
     const RATE: &str = "distributed-tracing-sampling-rate";
     if !settings.flag("enable-distributed-tracing") {
         return Ok(None);
@@ -427,8 +428,9 @@ fn traces(settings: &Settings) -> Result<Option<TraceConfig>, ConfigError> {
         settings
             .error(RATE, &format!("must be at most {SAMPLING_RATE_MAX}, which traces each call"))
     })?;
+    let in_variable = settings.collector.as_deref().filter(|_| settings.is_default(ADDRESS));
     let config = TraceConfig {
-        address: settings.text("distributed-tracing-address").to_owned(),
+        address: in_variable.unwrap_or(settings.text(ADDRESS)).to_owned(),
         service_name: settings.text("distributed-tracing-service-name").to_owned(),
         instance_id: settings.text("distributed-tracing-instance-id").to_owned(),
         sampled_per_million: rate,

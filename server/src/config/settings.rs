@@ -42,6 +42,8 @@ pub(super) struct Settings {
     pub(super) is_own_restart: bool,
     /// The value of [`MISNAMED_JOIN`].
     pub(super) misnamed_join: Option<String>,
+    /// The URL of the collector in OpenTelemetry's variables.
+    pub(super) collector: Option<String>,
 }
 
 #[derive(Clone)]
@@ -146,6 +148,7 @@ impl Settings {
         let unknown = sources.env.keys().filter(|name| is_misspelled(name));
         merged.notices.extend(unknown.map(|variable| unknown_variable_notice(variable)));
         merged.misnamed_join = sources.env.remove(MISNAMED_JOIN);
+        merged.collector = crate::telemetry::collector_in(|name| sources.env.get(name).cloned());
         merged
     }
 

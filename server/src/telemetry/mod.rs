@@ -4,6 +4,7 @@
 //! [`Metrics`]. Each module keeps a reference to its numbers, so serving a request looks up no metric by name.
 
 mod etcd_lines;
+mod exporter;
 mod grpc;
 mod handled;
 mod log;
@@ -12,14 +13,17 @@ mod log_rotation;
 mod metrics;
 mod process;
 mod register;
+pub(crate) mod stages;
 mod traces;
 
+pub(crate) use exporter::{collector_in, name_member};
 pub use grpc::{GrpcMetrics, MethodKind, MethodMetrics, code_name};
 pub use log::{LogConfig, LogDialect, LogError, LogFormat, LogOutput};
 pub use log::{init as init_logs, init_in_dialect as init_logs_in_dialect};
 pub use log_output::{dropped_lines as dropped_log_lines, flush as flush_logs};
 pub use log_rotation::Rotation;
 pub use metrics::Metrics;
+pub(crate) use traces::{Parent, RequestSpan, is_tracing};
 pub use traces::{TRACES, Trace, TraceConfig, TraceError, Traces, call_span};
 
 pub use prometheus::{Gauge, Histogram, HistogramVec, IntCounter, IntGauge, TEXT_FORMAT};

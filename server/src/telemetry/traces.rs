@@ -1,38 +1,52 @@
 //! Traces: the spans of calls, sent by OTLP to a collector.
 //!
-//! The span of a call has the spans `propose` and `linearize` below it, which are made with the macros of `tracing`
-//! and the target [`TRACES`]. Other spans are not sent. Without a collector, such a macro costs one load from memory.
+//! The span of a call comes from `tracing`, with the target [`TRACES`]. Other spans of `tracing` are not sent. Such a
+//! span costs microseconds even if nobody samples it. So [`call_span`] decides first, and creates only sampled spans.
 //!
-//! The owner thread works for many calls at once. It records what it has done for one of them with [`Trace::record`].
+//! The spans below a call are its [stages](super::stages), and the work of other members for its entry. Threads work for
+//! many calls at once, so they record these spans afterwards, with [`Trace::record`].
 
-use std::time::{Duration, SystemTime};
-use std::{io, thread};
+use std::io;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant, SystemTime};
 
 use http::HeaderMap;
 use opentelemetry::propagation::{Extractor, TextMapPropagator as _};
-use opentelemetry::trace::{Span as _, TraceContextExt as _, Tracer as _, TracerProvider as _};
+use opentelemetry::trace::{
+    SpanContext, SpanId, TraceContextExt as _, TraceFlags, TraceId, TraceState, Tracer as _,
+    TracerProvider as _,
+};
 use opentelemetry::{Context, KeyValue, global};
-use opentelemetry_otlp::{ExporterBuildError, SpanExporter, WithExportConfig as _};
+use opentelemetry_otlp::ExporterBuildError;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
-use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider};
+use opentelemetry_sdk::trace::{IdGenerator as _, RandomIdGenerator, Sampler, SdkTracerProvider};
+use tonic::Code;
 use tracing::{Level, Span};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::registry::LookupSpan;
 
+use super::code_name;
+use super::exporter::SpanQueue;
+use super::stages::{StageTimes, Stopwatch};
+
 /// The target of the spans that are sent.
 pub const TRACES: &str = "quorate::traces";
 
-const SAMPLED_PER_MILLION_MAX: f64 = 1e6;
+/// The sampling rate, once this process sends traces.
+static SAMPLED_PER_MILLION: OnceLock<u32> = OnceLock::new();
+
+/// A longer `tracestate` is ignored, because each span of the call would copy it. The W3C suggests this limit.
+const TRACE_STATE_BYTES_MAX: usize = 512;
 
 /// The longest wait for the collector at the end of the process.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceConfig {
-    /// The collector, as `HOST:PORT`.
+    /// The collector, as `HOST:PORT` for plaintext, or as a URL with `http` or `https`.
     pub address: String,
     pub service_name: String,
     pub instance_id: String,
@@ -55,34 +69,22 @@ impl Traces {
     /// Starts to send traces. The collector may be unreachable.
     ///
     /// # Errors
-    /// If the address is no address, or the system cannot start a thread.
+    /// If the address is no address, a file for TLS is unusable, or the system cannot start a thread.
     pub fn start(config: &TraceConfig) -> Result<Self, TraceError> {
-        // The connection has a thread of its own, so that it costs the thread of the clients nothing.
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let exporter = {
-            let _entered = runtime.enter();
-            let endpoint = format!("http://{}", config.address);
-            SpanExporter::builder().with_tonic().with_endpoint(endpoint).build()
-        };
-        let exporter = exporter.map_err(|error| {
-            let address = config.address.clone();
-            TraceError::Exporter { address, error }
-        })?;
-        thread::Builder::new()
-            .name("traces".into())
-            .spawn(move || runtime.block_on(std::future::pending::<()>()))?;
-        let share = f64::from(config.sampled_per_million) / SAMPLED_PER_MILLION_MAX;
         let mut resource = Resource::builder().with_service_name(config.service_name.clone());
         if !config.instance_id.is_empty() {
             let id = KeyValue::new("service.instance.id", config.instance_id.clone());
             resource = resource.with_attribute(id);
         }
+        let resource = resource.build();
         let provider = SdkTracerProvider::builder()
-            .with_batch_exporter(exporter)
-            .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(share))))
-            .with_resource(resource.build())
+            .with_span_processor(SpanQueue::start(&config.address, &resource)?)
+            // `call_span` has applied the sampling rate.
+            .with_sampler(Sampler::ParentBased(Box::new(Sampler::AlwaysOn)))
+            .with_resource(resource)
             .build();
         global::set_tracer_provider(provider.clone());
+        SAMPLED_PER_MILLION.get_or_init(|| config.sampled_per_million);
         Ok(Self(provider))
     }
 
@@ -107,8 +109,31 @@ impl Traces {
     }
 }
 
-/// Starts the span of a call. If the client traces the call, its span is the parent.
+/// Returns whether this process sends traces.
+pub(crate) fn is_tracing() -> bool {
+    SAMPLED_PER_MILLION.get().is_some()
+}
+
+/// Starts the span of a call, if the call is sampled. If the client traces the call, its span is the parent.
 pub fn call_span(path: &str, headers: &HeaderMap) -> Span {
+    let Some(&sampled_per_million) = SAMPLED_PER_MILLION.get() else { return Span::none() };
+    let client = headers
+        .contains_key("traceparent")
+        .then(|| TraceContextPropagator::new().extract(&Headers(headers)))
+        .filter(|client| client.span().span_context().is_valid());
+    let is_sampled = match &client {
+        Some(client) => client.span().span_context().is_sampled(),
+        None => draw_sample(sampled_per_million),
+    };
+    if is_sampled { server_span(path, client.unwrap_or_default()) } else { Span::none() }
+}
+
+fn draw_sample(per_million: u32) -> bool {
+    let random = || u64::from_be_bytes(RandomIdGenerator::default().new_span_id().to_bytes());
+    per_million > 0 && random() % 1_000_000 < u64::from(per_million)
+}
+
+fn server_span(path: &str, parent: Context) -> Span {
     let span = tracing::info_span!(
         target: TRACES,
         "call",
@@ -117,19 +142,98 @@ pub fn call_span(path: &str, headers: &HeaderMap) -> Span {
         rpc.system = "grpc",
         rpc.grpc.status_code = tracing::field::Empty,
     );
-    if !span.is_disabled() {
-        let client = TraceContextPropagator::new().extract(&Headers(headers));
-        // Fails only if the span has begun already.
-        let _ = span.set_parent(client);
-    }
+    // Fails only if the span is disabled or has begun already.
+    let _ = span.set_parent(parent);
     span
+}
+
+/// The span of a sampled request, whose stopwatch records the stages below it.
+pub(crate) struct RequestSpan(Span);
+
+impl RequestSpan {
+    /// Returns `None` unless the call is sampled.
+    pub(crate) fn of_call(path: &str, headers: &HeaderMap, stopwatch: &Stopwatch) -> Option<Self> {
+        Self::of(call_span(path, headers), stopwatch)
+    }
+
+    /// Starts the span of a request that has no headers of its own. Without a `parent`, the sampling rate decides.
+    pub(crate) fn of_message(
+        name: &str,
+        parent: Option<Parent>,
+        stopwatch: &Stopwatch,
+    ) -> Option<Self> {
+        let sampled_per_million = *SAMPLED_PER_MILLION.get()?;
+        let parent = match parent {
+            Some(parent) => parent.trace().0,
+            None => draw_sample(sampled_per_million).then(Context::new)?,
+        };
+        Self::of(server_span(name, parent), stopwatch)
+    }
+
+    fn of(span: Span, stopwatch: &Stopwatch) -> Option<Self> {
+        if span.is_disabled() {
+            return None;
+        }
+        stopwatch.trace(Trace(span.context()));
+        Some(Self(span))
+    }
+
+    /// Ends the span of a request that took `elapsed`. An error has only its code, because its text may quote a value.
+    pub(crate) fn end(
+        self,
+        code: Code,
+        (times, elapsed): (&StageTimes, Duration),
+        mut attributes: Vec<KeyValue>,
+    ) {
+        self.0.record("rpc.grpc.status_code", code as u64);
+        if code != Code::Ok {
+            self.0.set_status(opentelemetry::trace::Status::error(code_name(code as usize)));
+        }
+        attributes.push(KeyValue::new("longest_stage", times.longest(elapsed)));
+        attributes.push(KeyValue::new("stages", times.text()));
+        Trace(self.0.context()).describe(attributes);
+    }
+
+    /// Ends the span of a stream that has just opened, and that may stay open for ever.
+    pub(crate) fn end_at_opening(self, stopwatch: &Stopwatch) {
+        stopwatch.stop(Instant::now());
+        self.0.record("rpc.grpc.status_code", Code::Ok as u64);
+    }
+}
+
+/// The IDs of a sampled span, which are all that members tell each other about a trace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Parent {
+    trace_id: TraceId,
+    span_id: SpanId,
+}
+
+impl Parent {
+    /// Returns the trace ID, followed by the span ID.
+    pub(crate) fn encode(self) -> Vec<u8> {
+        [&self.trace_id.to_bytes()[..], &self.span_id.to_bytes()].concat()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (trace_id, span_id) = bytes.split_first_chunk()?;
+        let trace_id = TraceId::from_bytes(*trace_id);
+        let span_id = SpanId::from_bytes(span_id.try_into().ok()?);
+        let is_valid = trace_id != TraceId::INVALID && span_id != SpanId::INVALID;
+        is_valid.then_some(Self { trace_id, span_id })
+    }
+
+    pub(crate) fn trace(self) -> Trace {
+        let Self { trace_id, span_id } = self;
+        let span = SpanContext::new(trace_id, span_id, TraceFlags::SAMPLED, true, TraceState::NONE);
+        Trace(Context::new().with_remote_span_context(span))
+    }
 }
 
 struct Headers<'a>(&'a HeaderMap);
 
 impl Extractor for Headers<'_> {
     fn get(&self, name: &str) -> Option<&str> {
-        self.0.get(name)?.to_str().ok()
+        self.0.get(name).filter(|value| value.len() <= TRACE_STATE_BYTES_MAX)?.to_str().ok()
     }
 
     fn keys(&self) -> Vec<&str> {
@@ -154,8 +258,26 @@ impl Trace {
 
     /// Records work that is done, as a span below this one.
     pub fn record(&self, name: &'static str, began: SystemTime, ended: SystemTime) {
+        self.begin(name, began).end(ended);
+    }
+
+    /// Starts a span below this one.
+    pub(crate) fn begin(&self, name: &'static str, began: SystemTime) -> Self {
         let tracer = global::tracer("quorate");
         let work = tracer.span_builder(name).with_start_time(began);
-        work.start_with_context(&tracer, &self.0).end_with_timestamp(ended);
+        Self(Context::new().with_span(work.start_with_context(&tracer, &self.0)))
+    }
+
+    pub(crate) fn describe(&self, attributes: Vec<KeyValue>) {
+        self.0.span().set_attributes(attributes);
+    }
+
+    pub(crate) fn end(&self, ended: SystemTime) {
+        self.0.span().end_with_timestamp(ended);
+    }
+
+    pub(crate) fn as_parent(&self) -> Parent {
+        let span = self.0.span();
+        Parent { trace_id: span.span_context().trace_id(), span_id: span.span_context().span_id() }
     }
 }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use raft::eraftpb::{self, EntryType, MessageType};
 
+use super::EntryKind;
 use super::call::CallState;
 use super::checks;
 use super::error::DecodeError;
@@ -97,6 +98,21 @@ impl Message {
         };
         let is_command = |entry: &&eraftpb::Entry| entry.get_entry_type() == EntryType::EntryNormal;
         entries.iter().filter(is_command).map(|entry| entry.data.clone())
+    }
+
+    /// Returns the index, the kind and the data of each entry in an append or a forwarded proposal.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (u64, EntryKind, &Bytes)> {
+        let has_entries = matches!(self.kind(), MessageKind::Append | MessageKind::Propose);
+        self.raft.entries.iter().filter(move |_| has_entries).map(|entry| {
+            let is_command = entry.get_entry_type() == EntryType::EntryNormal;
+            let kind = if is_command { EntryKind::Normal } else { EntryKind::ConfChange };
+            (entry.index, kind, &entry.data)
+        })
+    }
+
+    /// Returns the last index that the sender has on its disk, if this message accepts an append.
+    pub(crate) fn acknowledged_index(&self) -> Option<u64> {
+        (self.kind() == MessageKind::AppendResponse && !self.raft.reject).then_some(self.raft.index)
     }
 
     /// Drops the forwarded commands that `keep` refuses. Returns `None` if that leaves a proposal empty.

@@ -115,6 +115,11 @@ impl Replica {
         Ok(())
     }
 
+    /// Returns whether any committed entry has not been applied yet.
+    pub(crate) fn has_unapplied(&self) -> bool {
+        self.consensus.commit_index() > self.progress.applied_index
+    }
+
     /// Returns whether applying waits for the flusher, which lags by its bound. Raft goes on meanwhile.
     pub(super) fn is_apply_paused(&self) -> bool {
         self.flushing.is_under_way()

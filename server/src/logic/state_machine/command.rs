@@ -100,6 +100,15 @@ pub fn with_id(command: Bytes, id: u64) -> Bytes {
     with_header(command, pb::RequestHeader { id, ..Default::default() })
 }
 
+/// Returns the ID that [`with_id`] has appended to a command, without decoding the command. For a command without an ID,
+/// the result is arbitrary.
+pub(crate) fn appended_id(command: &[u8]) -> Option<u64> {
+    // Only the last byte of a varint is below 0x80, and so is the tag in front of the ID.
+    let (_, before_last) = command.split_last()?;
+    let len = 1 + before_last.iter().rev().take(10).position(|byte| *byte < 0x80)?;
+    prost::encoding::decode_varint(&mut &command[command.len() - len..]).ok()
+}
+
 /// Names the author of an encoded command. An anonymous command stays as release 0.1 writes it.
 pub fn with_author(command: Bytes, author: Author) -> Bytes {
     if author.name.is_empty() {

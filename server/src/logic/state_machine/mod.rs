@@ -27,7 +27,7 @@ pub use command::{
     AlarmAction, Command, CommandError, Request, compare_of, encode, quota_cost_bytes, range_query,
     with_author, with_id,
 };
-pub(crate) use command::{put_of, txn_of};
+pub(crate) use command::{appended_id, put_of, txn_of};
 pub use flush::{FlushBatch, Table, TableRow};
 pub use inventory::Inventory;
 pub use membership::{ConfChange, ConfChangeKind, MembershipError};

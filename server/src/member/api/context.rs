@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_proto::etcdserverpb::ResponseHeader;
@@ -21,16 +22,18 @@ use super::quotas::keep_reserved;
 use super::request::Command;
 use super::timers::Timers;
 use crate::config::{AuthConfig, LimitConfig};
+use crate::logic::auth::Rights;
+use crate::logic::lease::Lessor;
 use crate::logic::mvcc::read::{Pin, ReadError};
 use crate::logic::mvcc::{self, CachedRows, Compare, CompareRead, Revision};
-use crate::logic::state_machine::with_author;
+use crate::logic::state_machine::{self, with_author};
 use crate::member::fair::FairSemaphore;
 use crate::member::net::{CallMemory, confirm_caller};
 use crate::member::quota::{Quotas, Reservation};
 use crate::member::runtime::handle::{
     Claim, Committed, Handle, Lane, PROPOSAL_BYTES_MIN, RequestError, Shortage,
 };
-use crate::telemetry::Metrics;
+use crate::telemetry::{Metrics, stages};
 
 /// Cheap to clone.
 #[derive(Clone)]
@@ -269,6 +272,9 @@ impl Context {
         let started = Instant::now();
         let bytes = command.encode(self.shared.limits.request_bytes_max, member_id)?;
         let bytes = with_author(bytes, author);
+        if stages::trace_for_peers().is_some() && !self.is_known_to_permit(caller, &bytes) {
+            stages::withhold_trace();
+        }
         let timer = self.shared.timers.of(&command);
         let client = caller.account.client();
         let apply_cost = cost::of_apply(&command, self.handle().view());
@@ -305,6 +311,21 @@ impl Context {
         let proposed = proposed.await;
         timer.observe(started, proposed.is_ok());
         proposed.map_err(Refusal::from)
+    }
+
+    /// Returns whether the applied users permit an encoded command. Only apply decides, but the peers would have recorded
+    /// their spans by then. Only the owner thread knows the keys of a lease, so a revocation needs the role `root` here.
+    fn is_known_to_permit(&self, caller: &Caller, command: &Bytes) -> bool {
+        let Ok(request) = state_machine::Request::decode(command.clone()) else { return false };
+        let no_leases = Lessor::default();
+        let check = |rights: Rights<'_>| match &request.command {
+            state_machine::Command::Put(put) => rights.put(put, &no_leases),
+            state_machine::Command::DeleteRange(delete) => rights.delete(delete),
+            state_machine::Command::Txn(txn) => rights.txn(txn, &no_leases),
+            state_machine::Command::LeaseGrant { .. } => Ok(()),
+            _ => rights.root(),
+        };
+        self.judge(caller, check).is_ok()
     }
 
     /// Waits until the store has room for a command of `bytes`, which has the `turn` of its connection.
@@ -426,8 +447,6 @@ impl Context {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use bytes::Bytes;
-
     use super::*;
     use crate::logic::mvcc::Put;
     use crate::member::api::methods::METHODS;

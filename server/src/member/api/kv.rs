@@ -20,13 +20,14 @@ use super::operations::{Operations, TxnOperations};
 use super::range_stream::{self, RangeStream};
 use super::request::Command;
 use super::rows::RowReader;
-use super::{reply, request, validate};
+use super::{attributes, reply, request, validate};
 use crate::logic::auth::Rights;
 use crate::logic::mvcc::read::{CompactionWait, Pin};
 use crate::logic::mvcc::{Outcome, Revision};
 use crate::logic::state_machine::compare_of;
 use crate::member::quota::Reservation;
 use crate::member::runtime::handle::{Committed, Response as ApplyResponse};
+use crate::telemetry::stages::{self, Stage};
 
 pub(crate) struct KvService {
     pub(super) context: Context,
@@ -50,6 +51,7 @@ impl KvService {
         } else {
             self.context.linearize_in_turn(caller).await?;
         }
+        stages::rename(Stage::Read);
         self.context.check_ready()?;
         // In this order, the read sees no write that followed a revocation.
         let pinned = pin();
@@ -97,6 +99,7 @@ impl KvService {
     ) -> Result<(ResponseHeader, Outcome, Option<Arc<Pin>>), Refusal> {
         let Committed { term, result, pin } =
             self.context.propose_reserved(caller, command, reservation).await?;
+        stages::rename(if pin.is_some() { Stage::Read } else { Stage::Response });
         match result? {
             ApplyResponse::Kv(applied) => {
                 Ok((self.context.header_at(applied.revision, term), applied.outcome, pin))
@@ -174,10 +177,14 @@ impl KvService {
         request: RangeRequest,
     ) -> Result<RangeResponse, Status> {
         let started = Instant::now();
+        stages::describe(|| attributes::of_range(&request));
         let operations = Operations::of_range(&request);
         let reply = self.read_range(caller, request).await;
         self.context.timers().range.observe(started, reply.is_ok());
-        reply.inspect(|reply| operations.complete(reply, caller))
+        let reply = reply?;
+        stages::describe(|| attributes::of_response(reply.header, Some(reply.count)));
+        operations.complete(&reply, caller);
+        Ok(reply)
     }
 
     pub(super) async fn range_stream(
@@ -185,6 +192,7 @@ impl KvService {
         caller: &Caller,
         request: RangeRequest,
     ) -> Result<Judged<RangeStream>, Status> {
+        stages::describe(|| attributes::of_range(&request));
         let _operations = Operations::of_range(&request);
         validate::range_stream(&request)?;
         let RangeRequest { key, range_end, .. } = request.clone();
@@ -199,10 +207,12 @@ impl KvService {
         caller: &Caller,
         request: PutRequest,
     ) -> Result<PutResponse, Status> {
+        stages::describe(|| attributes::of_put(&request));
         let operations = Operations::of_put(&request);
         validate::put(&request)?;
         let reservation = self.context.clear_put(caller, &request).await?;
         let (header, outcome, pin) = self.write(caller, Command::Put(request), reservation).await?;
+        stages::describe(|| attributes::of_response(Some(header), None));
         let reader = &mut RowReader::for_write(&self.context, caller);
         reply::put(reader, header, outcome, pin).await.inspect(|it| operations.complete(it, caller))
     }
@@ -212,13 +222,16 @@ impl KvService {
         caller: &Caller,
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Status> {
+        stages::describe(|| attributes::of_delete(&request));
         let operations = Operations::of_delete(&request);
         validate::delete_range(&request)?;
         let (header, outcome, pin) =
             self.write(caller, Command::DeleteRange(request), None).await?;
         let reader = &mut RowReader::for_write(&self.context, caller);
-        let reply = reply::delete_range(reader, header, outcome, pin).await;
-        reply.inspect(|reply| operations.complete(reply, caller))
+        let reply = reply::delete_range(reader, header, outcome, pin).await?;
+        stages::describe(|| attributes::of_response(reply.header, Some(reply.deleted)));
+        operations.complete(&reply, caller);
+        Ok(reply)
     }
 
     pub(super) async fn txn(
@@ -226,11 +239,13 @@ impl KvService {
         caller: &Caller,
         mut request: TxnRequest,
     ) -> Result<TxnResponse, Status> {
+        stages::describe(|| attributes::of_txn(&request));
         validate::txn(&request, self.context.limits().txn_ops_max)?;
         let operations = TxnOperations::of(&request);
         let mut clearance = self.context.clear_txn(caller, &mut request).await?;
         let reply = self.run_txn(caller, request, clearance.reservation.take()).await?;
         self.context.check_branch(&clearance, reply.succeeded)?;
+        stages::describe(|| attributes::of_response(reply.header, None));
         operations.complete(&reply, caller);
         Ok(reply)
     }
@@ -263,6 +278,7 @@ impl KvService {
         let committed = self.context.propose(caller, command).await?;
         let result = committed.result.map_err(Refusal::from)?;
         if physical {
+            let _stage = stages::during(Stage::Compaction);
             let _wait = CompactionWait::new(self.context.handle().view());
             let finished = self.context.handle().compaction_finished(revision).await;
             finished.map_err(Refusal::from)?;

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context as TaskContext, Poll, ready};
+use std::time::Duration;
 
 use futures_util::stream::FuturesOrdered;
 use quorate_proto::etcdserverpb::{
@@ -13,16 +14,19 @@ use quorate_proto::etcdserverpb::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
 };
 use tokio_stream::Stream;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::access::audit;
 use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use super::request::Command;
+use super::slow::RenewalRecord;
 use crate::logic::auth::Access;
 use crate::member::net::use_reserve;
 use crate::member::runtime::handle::Response as ApplyResponse;
+use crate::telemetry::Parent;
+use crate::telemetry::stages::{self, Stage};
 
 /// The most renewals of one stream that wait for the owner thread.
 const RENEWALS_PER_STREAM_MAX: usize = 128;
@@ -35,11 +39,18 @@ pub(crate) struct LeaseService {
     pub(super) context: Context,
     /// Counts the pending renewals of all streams.
     renewals: Arc<AtomicUsize>,
+    /// A renewal that takes longer is logged.
+    slow: Duration,
 }
 
 impl LeaseService {
     pub(crate) fn new(context: Context) -> Self {
-        Self { context, renewals: Arc::default() }
+        Self { context, renewals: Arc::default(), slow: Duration::MAX }
+    }
+
+    /// Logs each renewal that takes longer than `slow`.
+    pub(crate) fn with_slow_log(self, slow: Duration) -> Self {
+        Self { slow, ..self }
     }
 
     /// Proposes a command and returns the header of its reply.
@@ -49,6 +60,7 @@ impl LeaseService {
         command: Command,
     ) -> Result<Option<ResponseHeader>, Status> {
         let committed = self.context.propose(caller, command).await?;
+        stages::rename(Stage::Response);
         match committed.result.map_err(Refusal::from)? {
             ApplyResponse::Lease { revision } => {
                 Ok(Some(self.context.header_at(revision, committed.term)))
@@ -97,6 +109,8 @@ impl LeaseService {
             all_renewals: Arc::clone(&self.renewals),
             requests: Some(request),
             renewals: FuturesOrdered::new(),
+            slow: self.slow,
+            parent: stages::trace_for_peers().map(|trace| trace.as_parent()),
         })
     }
 
@@ -157,6 +171,9 @@ pub(crate) struct KeepAlive {
     /// `None` after the last request, or after an error.
     requests: Option<Streaming<LeaseKeepAliveRequest>>,
     renewals: FuturesOrdered<Renewal>,
+    slow: Duration,
+    /// The span of the call, until the first renewal has joined its trace. The trace would otherwise never end.
+    parent: Option<Parent>,
 }
 
 type KeepAliveReply = Result<LeaseKeepAliveResponse, Status>;
@@ -179,12 +196,14 @@ impl KeepAlive {
                 Poll::Pending => return,
                 Poll::Ready(Some(Ok(request))) => {
                     let count = RenewalCount::new(&self.all_renewals);
-                    self.renewals.push_back(Box::pin(renew(
-                        self.context.clone(),
-                        self.caller.clone(),
-                        request,
-                        count,
-                    )));
+                    let record = RenewalRecord::start(
+                        &self.caller,
+                        request.id,
+                        self.slow,
+                        self.parent.take(),
+                    );
+                    let renewal = renew_recorded(self.context.clone(), request, record, count);
+                    self.renewals.push_back(Box::pin(renewal));
                 }
                 Poll::Ready(Some(Err(status))) => {
                     self.requests = None;
@@ -235,22 +254,32 @@ impl Drop for RenewalCount {
     }
 }
 
-async fn renew(
+async fn renew_recorded(
     context: Context,
-    caller: Caller,
     request: LeaseKeepAliveRequest,
+    mut record: RenewalRecord,
     _count: RenewalCount,
 ) -> KeepAliveReply {
+    let reply = record.stopwatch.scope(renew(&context, &record.caller, request)).await;
+    record.code = reply.as_ref().map_or_else(Status::code, |_| Code::Ok);
+    reply
+}
+
+async fn renew(
+    context: &Context,
+    caller: &Caller,
+    request: LeaseKeepAliveRequest,
+) -> KeepAliveReply {
     let id = request.id;
-    context.note_token_use(&caller);
+    context.note_token_use(caller);
     // A refusal ends the stream, and counts as its error.
-    context.load().count_message(&caller, None, false);
+    context.load().count_message(caller, None, false);
     context
-        .authorize_leases(&caller, Access::Write, &[id])
+        .authorize_leases(caller, Access::Write, &[id])
         .await
         .map_err(Status::from)
         .inspect_err(|status| {
-            audit::Entry::begin(&context, &caller, "LeaseKeepAlive", &request).end(Some(status));
+            audit::Entry::begin(context, caller, "LeaseKeepAlive", &request).end(Some(status));
         })?;
     // As in etcd, the header has a revision from before the renewal.
     let header = Some(context.current_header());

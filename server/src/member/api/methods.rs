@@ -27,6 +27,7 @@ use super::maintenance::MaintenanceService;
 use super::range_stream::RangeStream;
 use super::snapshot::SnapshotStream;
 use crate::telemetry::MethodKind;
+use crate::telemetry::stages::{self, Stage};
 
 use Need::{Anyone, Keys, Root, RootByQuorum, RootUnless, User};
 use Policy::{AnyMember, Voter, VoterUnless};
@@ -97,6 +98,14 @@ async fn admit(context: &Context, caller: &Caller, need: &Need<()>) -> Result<()
         .map(drop)
 }
 
+/// Returns the stage in which the methods of a service begin. The other services do work for which there is no stage.
+const fn first_stage(service: &str) -> Option<Stage> {
+    match service.as_bytes() {
+        b"etcdserverpb.KV" | b"etcdserverpb.Lease" => Some(Stage::Admission),
+        _ => None,
+    }
+}
+
 fn lists_alarms(request: &AlarmRequest) -> bool {
     request.action == i32::from(alarm_request::AlarmAction::Get)
 }
@@ -125,6 +134,7 @@ macro_rules! methods {
             $(async fn $function(&self, request: Request<$request>) -> Result<Response<$reply>, Status> {
                 $(let asked = Self::$read_metadata(request.metadata());)?
                 let (context, (caller, message)) = (&self.context, Caller::split(request));
+                let _serving = stages::serve(const { first_stage($service) });
                 Policy::<$request>::check($policy, context, &message)?;
                 $(let needs_quorum: fn(&$request) -> bool = $needs_quorum;
                 if context.holds_calls_of(&caller) && needs_quorum(&message) {

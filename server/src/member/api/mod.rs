@@ -27,6 +27,7 @@
 //! The API never retries a proposal: it may have been applied. It holds no lock over an await.
 
 mod access;
+mod attributes;
 pub(crate) mod auth;
 pub(crate) mod caller;
 pub(crate) mod cluster;
@@ -53,6 +54,7 @@ mod range_stream;
 mod reply;
 mod request;
 pub(crate) mod rows;
+mod slow;
 mod snapshot;
 mod timers;
 mod top;
@@ -63,6 +65,7 @@ mod watch_turns;
 
 pub(crate) use access::audit::CallDetails;
 pub use local_client::KeyWatch;
+pub(crate) use slow::Finished;
 
 // The paths of release 0.1.
 #[doc(hidden)]

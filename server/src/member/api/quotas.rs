@@ -21,6 +21,7 @@ use crate::logic::mvcc::{Op, Txn, keys_under};
 use crate::logic::state_machine::{put_of, txn_of};
 use crate::member::quota::{Applicant, Delay, QuotaExceeded, QuotaUsage, Reservation, Ruling};
 use crate::member::runtime::handle::{Committed, Handle, RequestError};
+use crate::telemetry::stages::{self, Stage};
 
 /// A waiting write asks whether the cluster has a quorum after this time without an applied entry.
 const STALL_INTERVAL: Duration = Duration::from_secs(5);
@@ -89,6 +90,7 @@ impl Context {
             return Ok(Clearance::default());
         }
         self.check_ready()?;
+        let _stage = stages::during(Stage::Quota);
         // Only the owner thread knows the keys of leases. A write that passes at once leaves them to apply.
         let no_leases = Lessor::default();
         let may_write = |rights: Rights<'_>| rights.txn(&txn, &no_leases);

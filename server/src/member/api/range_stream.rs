@@ -22,6 +22,7 @@ use super::rows::renew_while_waiting;
 use crate::logic::mvcc::read::{CLIENT_STEP_BYTES_MAX, Pin, RangeRead, RangeSummary};
 use crate::logic::mvcc::{Revision, Rows};
 use crate::member::net::{fit_read_turn, wait_for_unmeasured_read_turn};
+use crate::telemetry::stages::{self, Stage, Stopwatch};
 
 /// A message is sent when it has this many bytes of rows.
 const CHUNK_BYTES: usize = 512 * 1024;
@@ -71,8 +72,11 @@ pub(super) fn start(
     let read = context.handle().view().range(request::query(&request), at, pin.clone());
     context.count_reads(1);
     let (sender, messages) = mpsc::channel(MESSAGES_AHEAD);
+    stages::describe(|| super::attributes::of_response(Some(header), None));
+    let stopwatch = Stopwatch::current();
     let read = async move {
-        if let Err(status) = send(&context, header, (read, pin), &sender).await {
+        let sending = std::pin::pin!(send(&context, header, (read, pin), &sender));
+        if let Err(status) = stages::within(stopwatch.as_ref(), sending).await {
             // The receiver lives as long as this future.
             let _ = sender.send(Err(status)).await;
         }
@@ -128,6 +132,7 @@ async fn read_chunk(
     (mut read, pin): (RangeRead, &Pin),
     unsent: &mut Unsent,
 ) -> Result<(RangeRead, Option<RangeSummary>), Status> {
+    let _stage = stages::during(Stage::Read);
     loop {
         // The client may read as slowly as it likes, until the revision is compacted.
         pin.renew();

@@ -20,6 +20,7 @@ use crate::logic::mvcc::read::{
 };
 use crate::logic::mvcc::{RangeQuery, Revision, Rows};
 use crate::member::net::{CallMemory, try_read_turn, wait_for_read_turn};
+use crate::telemetry::stages::{self, Stage};
 
 /// The most bytes of rows that a call reads before it replies.
 const EARLY_BYTES_MAX: usize = 64 << 10;
@@ -309,6 +310,7 @@ impl LateRead {
     pub(crate) async fn next(&mut self, context: &Context) -> Result<Vec<Bytes>, Status> {
         let piece_bytes = self.size.bytes.min(CLIENT_STEP_BYTES_MAX + self.size.row_bytes_max);
         wait_for_read_turn(piece_bytes).await;
+        let _stage = stages::during(Stage::Read);
         while let Some(source) = self.source.take() {
             // The code for a compacted revision would tell the client that its write has failed.
             let (source, kvs, is_last) =

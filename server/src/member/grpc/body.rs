@@ -10,16 +10,16 @@ use http::{HeaderMap, HeaderValue, Response};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::Full;
 use tonic::{Code, Status};
-use tracing::Span;
 
 use crate::logic::watch::PREFIX_LEN;
-use crate::member::api::CallDetails;
 use crate::member::api::context::Context as ApiContext;
 use crate::member::api::errors::{Refusal, reply_beyond_budget};
 use crate::member::api::methods::METHODS;
+use crate::member::api::{CallDetails, Finished};
 use crate::member::load::{Counts, Measure};
 use crate::member::net::{Account, CallMemory, Flow, Outflow};
-use crate::telemetry::{MethodKind, MethodMetrics, Metrics, code_name};
+use crate::telemetry::stages::{Stage, Stopwatch};
+use crate::telemetry::{MethodKind, MethodMetrics, Metrics, RequestSpan};
 
 /// A longer error text is cut off. Such a text quotes the request, and no account counts it while it waits in h2.
 const ERROR_BYTES_MAX: usize = 4 << 10;
@@ -101,12 +101,10 @@ pub(super) fn cut_short() -> Status {
 pub(super) struct CallRecord {
     pub(super) metrics: Arc<Metrics>,
     pub(super) method: usize,
-    started: Instant,
-    slow: Duration,
+    pub(super) timing: Timing,
     has_ended: bool,
     sent: Framing,
-    /// The span of the call in its trace, which ends with this record.
-    pub(super) span: Span,
+    sent_bytes: u64,
     pub(super) account: Account,
     pub(super) memory: CallMemory,
     pub(super) details: CallDetails,
@@ -114,6 +112,14 @@ pub(super) struct CallRecord {
     pub(super) context: Option<ApiContext>,
     /// Shared by all open calls whose reply needs nothing more from the client.
     _open: Option<Arc<()>>,
+}
+
+/// The time of a call, for its log line and its trace.
+pub(super) struct Timing {
+    started: Instant,
+    slow: Duration,
+    pub(super) stopwatch: Stopwatch,
+    span: Option<RequestSpan>,
 }
 
 impl CallRecord {
@@ -130,21 +136,26 @@ impl CallRecord {
             counters.received.inc();
             memory.mark_unary();
         }
-        let has_end = is_unary(method) || METHODS[method].1 == "RangeStream";
+        let started = Instant::now();
+        let stopwatch = Stopwatch::start(Stage::Request, started);
         Self {
             metrics: Arc::clone(metrics),
             method,
-            started: Instant::now(),
-            slow,
+            timing: Timing { started, slow, stopwatch, span: None },
             has_ended: false,
             sent: Framing::default(),
-            span: Span::none(),
+            sent_bytes: 0,
             details: CallDetails::default(),
             context: None,
             memory,
             account,
-            _open: has_end.then(|| Arc::clone(open_calls)),
+            _open: is_request(method).then(|| Arc::clone(open_calls)),
         }
+    }
+
+    /// Starts the span of the call, if it is sampled.
+    pub(super) fn trace(&mut self, path: &str, headers: &HeaderMap) {
+        self.timing.span = RequestSpan::of_call(path, headers, &self.timing.stopwatch);
     }
 
     fn counters(&self) -> &MethodMetrics {
@@ -160,6 +171,7 @@ impl CallRecord {
     fn sent(&mut self, data: &[u8]) {
         let Ok(counted) = self.sent.take(data, usize::MAX) else { return };
         self.metrics.grpc.sent_bytes.inc_by(counted.bytes);
+        self.sent_bytes += counted.bytes;
         if !is_unary(self.method) {
             self.counters().sent.inc_by(counted.messages);
         }
@@ -184,39 +196,39 @@ impl CallRecord {
         // A stream of requests counts each of them itself.
         Counts::of(Measure::Requests, (kind != MethodKind::BidiStream).into())
             .with(Measure::Errors, is_error.into())
-            .with(Measure::SlowRequests, (is_unary && elapsed > self.slow).into())
+            .with(Measure::SlowRequests, (is_unary && elapsed > self.timing.slow).into())
     }
 
     fn end(&mut self, code: Code) {
         if std::mem::replace(&mut self.has_ended, true) {
             return;
         }
-        self.span.record("rpc.grpc.status_code", code as u64);
-        let elapsed = self.started.elapsed();
-        self.count_load(self.started + elapsed, self.outcome(code, elapsed));
+        let ended = Instant::now();
+        let elapsed = ended - self.timing.started;
+        self.count_load(ended, self.outcome(code, elapsed));
         let counters = self.counters();
         counters.ended(code as usize, elapsed.as_secs_f64());
-        if !is_unary(self.method) {
+        if is_unary(self.method) {
+            counters.sent.inc();
+        }
+        let is_slow = is_request(self.method) && elapsed > self.timing.slow;
+        if !is_slow && self.timing.span.is_none() {
             return;
         }
-        counters.sent.inc();
-        if elapsed > self.slow {
-            let (service, method, _) = METHODS[self.method];
-            let code = code_name(code as usize);
-            let elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
-            let ((user, subject), address) =
-                (self.details.user_and_subject(), self.account.to_string());
-            tracing::warn!(
-                service,
-                method,
-                elapsed_us,
-                code,
-                subject,
-                address,
-                user,
-                "slow request"
-            );
-        }
+        let (service, method, _) = METHODS[self.method];
+        let (user, subject) = self.details.user_and_subject();
+        let finished = Finished {
+            service,
+            method,
+            code,
+            elapsed,
+            times: self.timing.stopwatch.stop(ended),
+            subject,
+            user,
+            account: &self.account,
+            response_bytes: Some(self.sent_bytes),
+        };
+        finished.report(is_slow, self.timing.span.take());
     }
 }
 
@@ -228,6 +240,11 @@ impl Drop for CallRecord {
 
 fn is_unary(method: usize) -> bool {
     METHODS[method].2 == MethodKind::Unary
+}
+
+/// Returns whether a call is one request with one result, which a client waits for.
+fn is_request(method: usize) -> bool {
+    is_unary(method) || METHODS[method].1 == "RangeStream"
 }
 
 fn flow_of(method: usize) -> Flow {
@@ -285,6 +302,10 @@ impl ReplyBody {
         if let Some(code) = code_in(reply.headers()) {
             call.end(code);
             shorten_error(reply.headers_mut());
+        }
+        let is_endless = !is_request(call.method) && METHODS[call.method].1 != "Snapshot";
+        if let Some(span) = call.timing.span.take_if(|_| is_endless) {
+            span.end_at_opening(&call.timing.stopwatch);
         }
         let outflow = (!call.memory.is_translated())
             .then(|| Outflow::new(call.memory.clone(), flow_of(call.method), true));

@@ -25,7 +25,6 @@ use tokio::time::{Instant, sleep_until};
 use tonic::codegen::Service as _;
 use tonic::{Status, body::Body};
 use tower::util::BoxCloneSyncService;
-use tracing::Instrument as _;
 
 use super::body::{CallRecord, ReplyBody, until, until_boundary};
 use super::request_body::{RequestBody, Source};
@@ -45,7 +44,7 @@ use crate::member::api::maintenance::MaintenanceService;
 use crate::member::api::methods::{self, METHODS};
 use crate::member::net::{Account, CALLS_MAX, CountedBody, TlsPorts};
 use crate::member::runtime::handle::{Contact, Handle};
-use crate::telemetry::{MethodKind, Metrics, call_span};
+use crate::telemetry::{MethodKind, Metrics};
 
 /// Election timeouts without a leader after which streams that require one end.
 const LEADERLESS_TIMEOUTS: u32 = 3;
@@ -54,7 +53,7 @@ const SINGLE_RENEWAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug)]
 pub struct CallTimes {
-    /// A unary call that takes longer is logged.
+    /// A unary call, a `RangeStream` or a lease renewal that takes longer is logged.
     pub slow: Duration,
     /// The time between two progress notifications to a watcher.
     pub progress_interval: Duration,
@@ -109,7 +108,7 @@ impl Api {
         // `RequestBody` limits the length of messages, with the error that etcd's clients know.
         let unlimited = usize::MAX;
         let kv = KvServer::new(KvService::new(context.clone()));
-        let lease = LeaseServer::new(LeaseService::new(context.clone()));
+        let lease = LeaseServer::new(LeaseService::new(context.clone()).with_slow_log(times.slow));
         let cluster = ClusterServer::new(ClusterService::new(context.clone()));
         let maintenance = MaintenanceServer::new(MaintenanceService::new(context.clone(), tls));
         let auth = AuthServer::new(AuthService::new(context.clone()));
@@ -190,14 +189,14 @@ impl Api {
         }
         let mut call =
             CallRecord::start(&self.metrics, method, slow, open_calls, (account, memory));
-        call.span = call_span(path, request.headers());
+        call.trace(path, request.headers());
         call.context = Some(self.context.clone());
         if has_many_calls && METHODS[method].2 == MethodKind::Unary {
             return ReplyBody::of_call(Status::from(Refusal::TOO_MANY_REQUESTS).into_http(), call);
         }
         let ending = cut_off::Ending::of(&request, method, self.context.handle());
-        if let Err(refusal) = self.check_metadata(request.headers(), method, ending, deadline).await
-        {
+        let checked = self.check_metadata(request.headers(), method, ending, deadline);
+        if let Err(refusal) = call.timing.stopwatch.scope(checked).await {
             return ReplyBody::of_call(Status::from(refusal).into_http(), call);
         }
         let leader_lost = self.leader_lost(&request);
@@ -205,8 +204,8 @@ impl Api {
         let limits = *self.context.limits();
         let request = request.map(|body| RequestBody::new(body, is_gzip, limits, &call));
         // Each layer around the large future would copy it.
-        let answer = Box::pin(self.answer(method, request).instrument(call.span.clone()));
-        let answer = call.details.scope(answer);
+        let answer = Box::pin(self.answer(method, request));
+        let answer = call.timing.stopwatch.scope(call.details.scope(answer));
         let reply = match headers::until(deadline, call.memory.scope(answer)).await {
             Ok(reply) if METHODS[method].2 == MethodKind::Unary => reply,
             Ok(reply) => {

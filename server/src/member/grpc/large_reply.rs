@@ -30,6 +30,7 @@ use super::request_body::RequestBody;
 use crate::member::api::context::Context;
 use crate::member::api::errors::reply_too_large;
 use crate::member::api::rows::{LateRead, LateReads};
+use crate::telemetry::stages::{self, Stopwatch};
 
 /// The longest message that etcd sends, in bytes.
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
@@ -181,11 +182,15 @@ impl Layout {
     }
 
     fn into_body(self, context: Context) -> tonic::body::Body {
-        let frames = stream::unfold(Some((self, context)), async |state| {
-            let (mut layout, context) = state?;
-            let (frame, state) = match layout.next_piece(&context).await {
+        let frames = stream::unfold(Some((self, context, Stopwatch::current())), async |state| {
+            let (mut layout, context, stopwatch) = state?;
+            let piece = {
+                let next = std::pin::pin!(layout.next_piece(&context));
+                stages::within(stopwatch.as_ref(), next).await
+            };
+            let (frame, state) = match piece {
                 Ok(piece) if piece.is_empty() => (trailers(&Status::ok("")), None),
-                Ok(piece) => (Frame::data(piece), Some((layout, context))),
+                Ok(piece) => (Frame::data(piece), Some((layout, context, stopwatch))),
                 Err(status) => (trailers(&status), None),
             };
             Some((Ok::<_, Infallible>(frame), state))

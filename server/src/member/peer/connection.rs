@@ -383,7 +383,8 @@ impl Sender<'_> {
             level::check(self.peer.id, stream.accepted.apply_level, level)?;
             let bytes = messages.iter().map(|message| message.encoded_len() as u64).sum();
             self.peer.counts.sent_bytes.inc_by(bytes);
-            space.send(QueuedRequest { greeting: None, messages, level });
+            let hints = self.handle.traced_entries().hints_for(&messages);
+            space.send(QueuedRequest { greeting: None, messages, level, hints });
         }
     }
 

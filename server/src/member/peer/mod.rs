@@ -48,6 +48,8 @@ use quorate_proto::quoratepb::peer_client::PeerClient;
 use quorate_proto::quoratepb::{AskRequest, Greeting, ListMembersRequest};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+use tonic::Request;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 
 use crate::config::is_same_address;
@@ -57,7 +59,7 @@ use crate::member::runtime::handle::{
     Asked, AskedLevel, Capture, PeerNetwork, Question, RequestError,
 };
 use crate::storage::data_dir::APPLY_LEVEL;
-use crate::telemetry::Metrics;
+use crate::telemetry::{Metrics, stages};
 
 use counts::PeerCounts;
 use exit::ExitDetector;
@@ -182,6 +184,10 @@ impl Peers {
         !members.iter().any(is_known) || 2 * disowning > voters
     }
 
+    fn label_of(&self, id: u64) -> String {
+        self.shared.peers.read().get(&id).map(|peer| peer.label.read().clone()).unwrap_or_default()
+    }
+
     fn security(&self) -> &PeerSecurity {
         self.shared.security.get().expect("`PeerServer::start` precedes every dial")
     }
@@ -256,9 +262,14 @@ impl PeerNetwork for Peers {
         let peer = self.shared.peers.read().get(&member_id).cloned();
         let channel = peer.and_then(|peer| Some(peer.channel.read().as_ref()?.channel.clone()));
         let (greeting, question) = (Some(self.greeting(member_id)), convert::question(question));
+        let parent = stages::trace_for_peers().map(|trace| trace.as_parent());
         Box::pin(async move {
             let channel = channel.ok_or(RequestError::NoLeader)?;
-            let request = AskRequest { greeting, question: Some(question) };
+            let mut request = Request::new(AskRequest { greeting, question: Some(question) });
+            if let Some(parent) = parent {
+                let value = MetadataValue::from_bytes(&parent.encode());
+                request.metadata_mut().insert_bin(service::TRACE_KEY, value);
+            }
             let mut client = PeerClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
             let reply = client.ask(request).await.map_err(|status| {
                 let peer_id = format_args!("{member_id:x}");

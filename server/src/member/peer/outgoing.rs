@@ -3,8 +3,9 @@
 //! A request is built only when the connection can take it. A forwarded command may have waited for seconds by then, behind
 //! a full or a broken connection, so this is the last moment to drop it if its client has left.
 //!
-//! A nested message and a `bytes` field have the same form on the wire. So the receiver decodes the generated type.
+//! A nested message and a `bytes` field have the same form on the wire. So the receiver decodes the messages as bytes.
 
+use bytes::Bytes;
 use http::uri::PathAndQuery;
 use quorate_proto::Codec;
 use quorate_proto::quoratepb::{Greeting, RaftReply};
@@ -17,6 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::ANSWER_BYTES_MAX;
 use crate::logic::consensus::{Message, WireMessage};
+use crate::member::runtime::handle::TraceHint;
 
 /// A request that waits for its connection.
 #[derive(Default)]
@@ -24,6 +26,7 @@ pub(super) struct QueuedRequest {
     pub(super) greeting: Option<Greeting>,
     pub(super) messages: Vec<Message>,
     pub(super) level: u32,
+    pub(super) hints: Vec<TraceHint>,
 }
 
 #[derive(prost::Message)]
@@ -34,13 +37,29 @@ pub(super) struct OutgoingRequest {
     pub(super) messages: Vec<WireMessage>,
     #[prost(uint32, tag = "3")]
     pub(super) level: u32,
+    #[prost(message, repeated, tag = "4")]
+    pub(super) hints: Vec<TraceHint>,
+}
+
+/// The receiver's form of a `RaftRequest`. The generated type is released, so it cannot gain the field `hints`.
+#[derive(prost::Message)]
+pub(super) struct IncomingRequest {
+    #[prost(message, optional, tag = "1")]
+    pub(super) greeting: Option<Greeting>,
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub(super) messages: Vec<Bytes>,
+    #[prost(uint32, tag = "3")]
+    pub(super) level: u32,
+    #[prost(message, repeated, tag = "4")]
+    pub(super) hints: Vec<TraceHint>,
 }
 
 /// Returns the body of the RPC `Raft`, with the requests of `queued`.
 pub(super) fn body(queued: mpsc::Receiver<QueuedRequest>) -> impl Stream<Item = OutgoingRequest> {
-    ReceiverStream::new(queued).map(|QueuedRequest { greeting, messages, level }| {
+    ReceiverStream::new(queued).map(|QueuedRequest { greeting, messages, level, hints }| {
         let wanted = messages.into_iter().filter_map(Message::without_abandoned);
-        OutgoingRequest { greeting, messages: wanted.map(Message::into_raft).collect(), level }
+        let messages = wanted.map(Message::into_raft).collect();
+        OutgoingRequest { greeting, messages, level, hints }
     })
 }
 
@@ -65,10 +84,11 @@ mod tests {
     #[test]
     fn encoding_equals_that_of_the_generated_type() {
         let append = WireMessage { context: vec![7; 300].into(), commit: 9, ..Default::default() };
-        let outgoing = OutgoingRequest {
+        let mut outgoing = OutgoingRequest {
             greeting: Some(Greeting { from: 4, ..Default::default() }),
             messages: vec![append, WireMessage::default()],
             level: 2,
+            hints: Vec::new(),
         };
         let encoded = outgoing.messages.iter().map(|message| message.encode_to_vec().into());
         let generated = RaftRequest {
@@ -77,5 +97,9 @@ mod tests {
             level: 2,
         };
         assert_eq!(outgoing.encode_to_vec(), generated.encode_to_vec());
+
+        // Older releases decode the generated type.
+        outgoing.hints.push(TraceHint::default());
+        assert_eq!(RaftRequest::decode(&outgoing.encode_to_vec()[..]), Ok(generated));
     }
 }

@@ -14,11 +14,12 @@ use quorate_proto::quoratepb::{
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::counts::PeerCounts;
 use super::exit::InboundStream;
 use super::join::Search;
+use super::outgoing::IncomingRequest;
 use super::progress::{self, Arrivals};
 use super::repair::{self, Awaited, TICKET_KEY};
 use super::state::{self, Receiver, StateStorage};
@@ -27,8 +28,10 @@ use crate::config::ListenAddr;
 use crate::logic::consensus::Message;
 use crate::logic::replica::{PeerData, PeerState};
 use crate::member::net::{Acceptor, ConnectionLimit, ListenError, Listener};
-use crate::member::runtime::handle::{Handle, PeerRuntime};
+use crate::member::runtime::handle::{Answer, Handle, PeerRuntime, Question, RequestError};
 use crate::storage::data_dir::APPLY_LEVEL;
+use crate::telemetry::stages::{Stage, Stopwatch};
+use crate::telemetry::{Parent, RequestSpan};
 
 /// The answer of a member that has not recovered yet. Callers compare the text.
 const STARTING: &str = "this member is starting";
@@ -41,6 +44,8 @@ const NO_CLUSTER: &str = "none";
 pub(super) const CONFIRM_KEY: &str = "quorate-confirm";
 /// A response to `ListMembers` has this key while a write to the WAL has been pending for [`SILENCE_MAX`].
 pub(super) const STALLED_KEY: &str = "quorate-stalled";
+/// In the metadata of `Ask`, this key has the span that waits for the answer, if the client's request is traced.
+pub(super) const TRACE_KEY: &str = "quorate-trace-bin";
 
 /// The thread that connects this member with its peers. It ends with the process.
 pub struct PeerServer {
@@ -213,10 +218,27 @@ impl Member {
         Ok(greeting)
     }
 
+    /// Answers a question, and continues the trace of the peer's request with the stages on this member.
+    async fn answer_traced(
+        &self,
+        question: Question,
+        parent: Parent,
+    ) -> Result<Answer, RequestError> {
+        let began = Instant::now();
+        let stopwatch = Stopwatch::start(Stage::Admission, began);
+        let span = RequestSpan::of_message("quoratepb.Peer/Ask", Some(parent), &stopwatch);
+        let answer = stopwatch.scope(self.handle.answer(question)).await;
+        if let Some(span) = span {
+            let code = if answer.is_ok() { Code::Ok } else { Code::Unavailable };
+            span.end(code, (&stopwatch.stop(Instant::now()), began.elapsed()), Vec::new());
+        }
+        answer
+    }
+
     /// Takes the requests of a stream until the stream ends or a request is refused.
     async fn receive_all(
         &self,
-        mut requests: Streaming<RaftRequest>,
+        mut requests: Streaming<IncomingRequest>,
         greeting: &Greeting,
     ) -> Result<(), Status> {
         let Shared { metrics, member_id, peers, .. } = &*self.peers.shared;
@@ -240,13 +262,15 @@ impl Member {
     /// which incarnation the peer lists this member, so that a stream costs at most one such question.
     async fn receive(
         &self,
-        request: RaftRequest,
+        request: IncomingRequest,
         greeting: &Greeting,
         is_witness_known: &mut bool,
     ) -> Result<(), Status> {
         level::follow(greeting.to, request.level, &self.handle).await?;
         // This member may have learned more since the greeting.
         self.peers.admit(greeting, &self.handle).await?;
+        let traced = self.handle.traced_entries();
+        traced.add_hints(&request.hints);
         for message in request.messages {
             let message = Message::decode(message)
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -257,6 +281,7 @@ impl Member {
             if !*is_witness_known && self.handle.may_prove_rollback(&message) {
                 *is_witness_known = Box::pin(self.peers.ask_witness(greeting, &self.handle)).await;
             }
+            traced.note_response(&message, || self.peers.label_of(greeting.from));
             self.handle.queue().push_message(message);
         }
         Ok(())
@@ -267,14 +292,14 @@ fn arrivals_of<T>(request: &Request<T>) -> Arrivals {
     request.extensions().get().cloned().expect("`port` adds this extension to each request")
 }
 
-#[tonic::async_trait]
-impl PeerRpc for Service {
-    type RaftStream = ReceiverStream<Result<RaftReply, Status>>;
+type RaftReplies = ReceiverStream<Result<RaftReply, Status>>;
 
-    async fn raft(
+impl Service {
+    /// Answers the RPC `Raft`.
+    pub(super) async fn open_raft(
         &self,
-        request: Request<Streaming<RaftRequest>>,
-    ) -> Result<Response<Self::RaftStream>, Status> {
+        request: Request<Streaming<IncomingRequest>>,
+    ) -> Result<Response<RaftReplies>, Status> {
         let member = self.member()?;
         let reports =
             Some(arrivals_of(&request)).filter(|_| progress::is_announced(request.metadata()));
@@ -309,6 +334,20 @@ impl PeerRpc for Service {
         let mut response = Response::new(ReceiverStream::new(outgoing));
         progress::announce(response.metadata_mut());
         Ok(response)
+    }
+}
+
+#[tonic::async_trait]
+impl PeerRpc for Service {
+    type RaftStream = RaftReplies;
+
+    async fn raft(
+        &self,
+        _: Request<Streaming<RaftRequest>>,
+    ) -> Result<Response<RaftReplies>, Status> {
+        Err(Status::internal(
+            "`port` passes this RPC to `open_raft`, which also decodes trace hints",
+        ))
     }
 
     async fn state(
@@ -377,13 +416,17 @@ impl PeerRpc for Service {
     }
 
     async fn ask(&self, request: Request<AskRequest>) -> Result<Response<AskReply>, Status> {
+        let parent = request.metadata().get_bin(TRACE_KEY).and_then(|value| value.to_bytes().ok());
         let AskRequest { greeting, question } = request.into_inner();
         let member = self.member()?;
         member.check(greeting).await?;
         let question = question
             .and_then(convert::question_from)
             .ok_or_else(|| Status::unimplemented("this version does not know the question"))?;
-        let answer = member.handle.answer(question).await;
+        let answer = match parent.and_then(|parent| Parent::decode(&parent)) {
+            Some(parent) => Box::pin(member.answer_traced(question, parent)).await,
+            None => member.handle.answer(question).await,
+        };
         Ok(Response::new(convert::reply(answer)))
     }
 }

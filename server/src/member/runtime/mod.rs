@@ -30,7 +30,6 @@ pub(crate) mod survivor;
 mod thread;
 mod time_slice;
 mod timings;
-mod traced;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -27,11 +27,13 @@ use super::{Core, RunError};
 use crate::logic::consensus::ConfState;
 use crate::logic::lease::Lessor;
 use crate::logic::replica::{
-    AutoCompaction, Effect, Event, LogLimits, Published, RaftState, Replica, Reply, RequestId,
+    AutoCompaction, Effect, Event, LogLimits, Persist, Published, RaftState, Replica, Reply,
+    RequestId,
 };
 use crate::logic::state_machine::{Alarm, FlushBatch};
-use crate::member::runtime::handle::{Batch, Handle, Stop, Waiter};
+use crate::member::runtime::handle::{Appended, Batch, Handle, Stop, Waiter};
 use crate::storage::data_dir::DataDir;
+use crate::telemetry::stages::Stage;
 
 /// Slow disk work that does not run on the owner thread.
 pub trait BackgroundWork {
@@ -299,6 +301,7 @@ impl<B: BackgroundWork> Owner<B> {
     pub fn tick(&mut self, elapsed: Duration) -> Result<(), RunError> {
         let elapsed_ms = self.tick_clock.count_ms(elapsed);
         self.handle.tick_admission();
+        self.handle.traced_entries().expire();
         self.replica.pause_leases(self.handle.takes_no_renewals());
         self.replica.handle(Event::Tick { elapsed_ms }, &mut self.effects)?;
         self.replica.tick_room(elapsed_ms, self.handle.tick_room(elapsed_ms));
@@ -364,7 +367,7 @@ impl<B: BackgroundWork> Owner<B> {
         for request in batch.requests {
             self.waiting.insert(request.id, request.waiter);
             if let Some(trace) = request.trace {
-                self.timings.traced.insert(request.id, trace);
+                self.handle.traced_entries().add_own(request.id, trace.as_parent());
             }
             self.replica.handle(request.event, &mut self.effects)?;
         }
@@ -381,9 +384,9 @@ impl<B: BackgroundWork> Owner<B> {
     pub fn round(&mut self) -> Result<(), RunError> {
         loop {
             let began = Instant::now();
+            self.report_activity(began);
             self.replica.settle(&mut self.effects)?;
             let turn = began.elapsed();
-            self.timings.traced.answered(&self.effects, turn);
             let applied_before = self.published.raft.applied_index;
             room_report::publish(&mut self.replica, &self.handle);
             self.publish(turn);
@@ -397,10 +400,47 @@ impl<B: BackgroundWork> Owner<B> {
                 self.report_rows();
             }
             if self.effects.is_empty() {
+                self.report_activity(began + turn);
                 return Ok(());
             }
             self.perform(has_rows && has_replies)?;
         }
+    }
+
+    /// Tells the waiting requests what they wait for from `now` on, as long as this thread does not wait for the WAL.
+    fn report_activity(&mut self, now: Instant) {
+        let stage = if self.replica.has_unapplied() {
+            Stage::Apply
+        } else if self.published.raft.leader_id == 0 {
+            Stage::Leader
+        } else if self.published.raft.is_only_voter {
+            Stage::Admission
+        } else {
+            Stage::Replication
+        };
+        self.timings.activity.enter(&self.handle, stage, now);
+    }
+
+    /// Appends to the WAL, and notes the traced entries.
+    fn append(&mut self, persist: Persist) -> Result<(), RunError> {
+        if persist.sync.is_some() {
+            self.timings.activity.enter(&self.handle, Stage::Append, Instant::now());
+        }
+        let traced = self.handle.traced_entries().begin_append(&persist.entries);
+        self.log.append(persist, &self.handle.status().log_sync)?;
+        self.timings.unsynced.extend(traced.into_iter().map(Appended::written));
+        self.prepare_next_segment();
+        Ok(())
+    }
+
+    /// Syncs the WAL if anything needs that, and records the spans of the traced entries.
+    fn sync(&mut self) -> Result<(), RunError> {
+        if self.log.will_sync() {
+            self.timings.activity.enter(&self.handle, Stage::Sync, Instant::now());
+        }
+        self.log.sync_if_needed(&self.handle.status().log_sync)?;
+        self.timings.unsynced.drain(..).for_each(Appended::synced);
+        Ok(())
     }
 
     /// Shares the disk between the flusher and new writes.
@@ -447,9 +487,7 @@ impl<B: BackgroundWork> Owner<B> {
                 }
                 Effect::Persist(persist) => {
                     persisted = persist.sync.or(persisted);
-                    self.timings.traced.appended(&persist.entries);
-                    self.log.append(persist, &self.handle.status().log_sync)?;
-                    self.prepare_next_segment();
+                    self.append(persist)?;
                 }
                 Effect::PersistConfState { index, term, conf_state } => {
                     log_members(&conf_state);
@@ -465,17 +503,17 @@ impl<B: BackgroundWork> Owner<B> {
                 Effect::AutoCompact { revision, mode } => log_auto_compaction(revision, mode),
                 Effect::Flush(batch) => self.background.flush(batch),
                 Effect::ReleaseLog { upto } => {
+                    self.timings.activity.enter(&self.handle, Stage::Append, Instant::now());
                     self.log.release(upto, &self.handle.status().log_sync)?;
                 }
             }
         }
         self.effects = effects;
-        self.handle.replies().send(&mut replies);
+        self.handle.send_replies(&mut replies);
         if has_unreported_rows {
             self.report_rows();
         }
-        self.log.sync_if_needed(&self.handle.status().log_sync)?;
-        self.timings.traced.synced();
+        self.sync()?;
         if let Some(sync) = persisted {
             self.replica.handle(Event::Persisted { sync }, &mut self.effects)?;
         }
@@ -539,6 +577,10 @@ impl<B: BackgroundWork> Owner<B> {
         status.raft.publish(&RaftState { leads_alone, ..published.raft });
         if published.raft.leader_id != self.published.raft.leader_id {
             self.handle.report_leader_change();
+        }
+        let leadership = |raft: &RaftState| (raft.term, raft.leader_id);
+        if leadership(&published.raft) != leadership(&self.published.raft) {
+            self.timings.activity.note_election(&self.handle);
         }
         status.sizes.publish(published.sizes);
         status.leases.publish(&published.leases);

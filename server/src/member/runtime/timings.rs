@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::traced::TracedProposals;
+use super::handle::{ActivityWriter, Appended};
 use crate::telemetry::{Gauge, Histogram, IntCounter, Metrics};
 
 /// A sync of the WAL that takes longer gets a warning, as in etcd.
@@ -15,7 +15,9 @@ const SLOW_SYNC_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct Timings {
     pub(super) apply: ApplyTimes,
     pub(super) compaction: CompactionTimes,
-    pub(super) traced: TracedProposals,
+    pub(super) activity: ActivityWriter,
+    /// The traced entries that the next sync covers.
+    pub(super) unsynced: Vec<Appended>,
 }
 
 impl Timings {
@@ -23,7 +25,8 @@ impl Timings {
         Self {
             apply: ApplyTimes::new(metrics, slow_apply),
             compaction: CompactionTimes::new(metrics),
-            traced: TracedProposals::default(),
+            activity: ActivityWriter::default(),
+            unsynced: Vec::new(),
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::telemetry::AUDIT;
 use Logged::{Always, IfDenied, WithWrites};
 
 /// A longer subject is cut off.
-const SUBJECT_BYTES_MAX: usize = 1024;
+pub(in crate::member::api) const SUBJECT_BYTES_MAX: usize = 1024;
 /// Most subjects fit into this capacity.
 const SUBJECT_BYTES_USUAL: usize = 128;
 const LOGIN: &str = "Authenticate";

@@ -217,13 +217,14 @@ impl Handle {
         let call = OpenCall::default();
         let proposal = self.prepare(command, call.proposer(observer)).await?;
         let handle = self.clone();
-        InRaft(Some(Box::pin(async move {
+        let wait = self.begin_wait(Some("propose"));
+        let in_raft = InRaft(Some(Box::pin(async move {
             let proposed = handle.submit_measured(proposal).await;
             drop((turn, space));
             ended.into_iter().for_each(|ended| ended(&proposed));
             proposed
-        })))
-        .await
+        })));
+        wait.end_with(in_raft.await)
     }
 
     async fn submit_measured(&self, proposal: super::Proposal) -> Proposed {

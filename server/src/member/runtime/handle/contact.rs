@@ -11,6 +11,7 @@ use tokio::sync::{Notify, watch};
 use super::{Handle, RequestError};
 use crate::config::WhenCutOff;
 use crate::logic::replica::{Contact, Replica};
+use crate::telemetry::stages::{self, Stage};
 
 /// The contact at a moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,6 +68,7 @@ impl Handle {
         ends: impl Fn(Standing) -> bool,
     ) -> Result<Standing, RequestError> {
         let mut standings = self.shared.contact.standing.subscribe();
+        let _stage = stages::during(Stage::Leader);
         loop {
             let standing = *standings.borrow_and_update();
             if ends(standing) {

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
+use super::activity::LeaderWait;
 use super::{Answer, Event, Handle, Question, Reply, RequestError, unexpected};
 use crate::logic::auth::{Access, AuthError, Author};
 use crate::logic::replica::{LEASE_KEYS_MAX, LEASES_MAX, TimeToLive};
@@ -97,7 +98,8 @@ impl Handle {
         if leader_id == 0 || leader_id == status.member_id.load(Ordering::Relaxed) {
             return self.answer(question).await;
         }
-        self.peers().ask(leader_id, question).await
+        let wait = LeaderWait::begin(self, leader_id);
+        wait.end_with(self.peers().ask(leader_id, question).await)
     }
 
     /// Returns once this member knows another leader than `former_id`.

@@ -61,7 +61,7 @@ impl Handle {
         let event = Event::ProposeConfChange { id, change };
         let call = OpenCall::default();
         let reply = self.ask_admitted(id, event, Some(permit), Some(call.proposer(None)));
-        match self.in_time(reply).await? {
+        match self.begin_wait(Some("propose")).end_with(self.in_time(reply).await)? {
             Reply::Committed(committed) => match committed.result {
                 Ok(Response::Members(members)) => Ok(Answer::Members(Ok(members))),
                 Err(ApplyError::Membership(error)) => Ok(Answer::Members(Err(error))),

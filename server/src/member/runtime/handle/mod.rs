@@ -5,6 +5,7 @@
 //! read    -> Handle::linearize, then Handle::view: past the owner thread
 //! ```
 
+mod activity;
 mod admission;
 mod contact;
 mod leases;
@@ -15,6 +16,7 @@ mod queue;
 mod rollback;
 mod space;
 mod status;
+mod traced;
 mod wakeups;
 mod window;
 
@@ -25,7 +27,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
-use tracing::{Instrument as _, info_span};
 
 use crate::logic::auth::{AuthStore, SharedAuth};
 use crate::logic::consensus::{CallState, ConfState};
@@ -36,12 +37,13 @@ use crate::logic::state_machine::{Alarm, AlarmKind, Member, quota_cost_bytes, wi
 use crate::member::runtime::DiskReports;
 use crate::member::runtime::repair::StoreHealth;
 use crate::storage::data_dir::Level;
-use crate::telemetry::{TRACES, Trace};
+use crate::telemetry::stages::{self, Stage};
 
 pub use crate::logic::consensus::TransferError;
 pub use crate::logic::replica::{Capture, Committed, RequestError, TimeToLive};
 pub(crate) use crate::logic::replica::{Contact, Observer};
 pub use crate::logic::state_machine::{ApplyError, Response};
+pub(super) use activity::ActivityWriter;
 pub(crate) use admission::{Claim, Lane};
 pub(crate) use contact::Standing;
 pub use members::ChangeError;
@@ -50,6 +52,8 @@ pub use peers::{Answer, Asked, AskedLevel, Hash, PeerNetwork, Question};
 pub use queue::{Batch, OwnerQueue, QueueError, Request, Stop, Waiter};
 pub(crate) use space::Shortage;
 pub use status::{LogSync, Status};
+pub(super) use traced::Appended;
+pub(crate) use traced::{TraceHint, TracedEntries};
 pub use wakeups::{Replies, Watches};
 
 /// The most bytes of proposals of this member that have no reply yet. Further ones wait for their turn, as in etcd.
@@ -105,6 +109,14 @@ struct Shared {
     level: Level,
     disks: Arc<DiskReports>,
     health: StoreHealth,
+    timeline: Timeline,
+}
+
+/// What the stages and the traces of requests need to know about other threads.
+#[derive(Default)]
+struct Timeline {
+    activity: activity::Activity,
+    traced_entries: TracedEntries,
 }
 
 /// The applied records that other threads read.
@@ -169,6 +181,7 @@ impl Handle {
             rollback: rollback::RollbackFacts::default(),
             disks: Arc::default(),
             health,
+            timeline: Timeline::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -181,7 +194,8 @@ impl Handle {
     /// [`RequestError`]. After a timeout the command may still be applied, if it had reached a log or a peer connection.
     pub async fn propose(&self, command: Bytes) -> Result<Committed, RequestError> {
         let call = OpenCall::default();
-        self.submit(self.prepare(command, call.proposer(None)).await?).await
+        let proposal = self.prepare(command, call.proposer(None)).await?;
+        self.begin_wait(Some("propose")).end_with(self.submit(proposal).await)
     }
 
     /// Does everything for a proposal that precedes the queue of the owner.
@@ -210,7 +224,7 @@ impl Handle {
     ) -> Result<Committed, RequestError> {
         let event = Event::Propose { id, command };
         let reply = self.in_time(self.ask_admitted(id, event, Some(permit), Some(proposer)));
-        match reply.instrument(info_span!(target: TRACES, "propose")).await? {
+        match reply.await? {
             Reply::Committed(committed) => Ok(committed),
             reply => unexpected(&reply),
         }
@@ -228,8 +242,7 @@ impl Handle {
             return Ok(());
         }
         let id = self.next_id();
-        let reply = self.ask_in_time(id, Event::ReadIndex { id });
-        match reply.instrument(info_span!(target: TRACES, "linearize")).await? {
+        match self.ask_in_time(id, Event::ReadIndex { id }).await? {
             Reply::ReadReady => Ok(()),
             reply => unexpected(&reply),
         }
@@ -368,6 +381,10 @@ impl Handle {
         &self.shared.disks
     }
 
+    pub(crate) fn traced_entries(&self) -> &TracedEntries {
+        &self.shared.timeline.traced_entries
+    }
+
     pub(super) fn health(&self) -> &StoreHealth {
         &self.shared.health
     }
@@ -453,7 +470,8 @@ impl Handle {
 
     /// Queues a request and waits for its reply until the timeout.
     async fn ask_in_time(&self, id: RequestId, event: Event) -> Result<Reply, RequestError> {
-        self.in_time(self.ask(id, event)).await
+        let span = matches!(event, Event::ReadIndex { .. }).then_some("linearize");
+        self.begin_wait(span).end_with(self.in_time(self.ask(id, event)).await)
     }
 
     /// Waits for a reply until the timeout of requests.
@@ -491,7 +509,8 @@ impl Handle {
     ) -> Result<Reply, RequestError> {
         let (reply, wait) = oneshot::channel();
         let waiter = Waiter { reply, permit, lane: wakeups::lane() };
-        let request = Request { id, event, waiter, trace: Trace::current() };
+        let trace = proposer.as_ref().and_then(|_| stages::trace_for_peers());
+        let request = Request { id, event, waiter, trace };
         self.queue().push_request_of(request, proposer).map_err(|error| match error {
             QueueError::Full => RequestError::TooManyRequests,
             QueueError::Closed => RequestError::Stopped,
@@ -509,6 +528,7 @@ impl Handle {
         if compacted <= self.view().finished_compaction() {
             return Ok(());
         }
+        let _stage = stages::during(Stage::Compaction);
         self.shared.admission.awaited_compaction.fetch_max(compacted, Ordering::Relaxed);
         let mut finished = std::pin::pin!(self.compaction_finished(compacted));
         loop {

@@ -40,7 +40,7 @@ pub struct Request {
     pub id: RequestId,
     pub event: Event,
     pub waiter: Waiter,
-    /// The span that waits for the reply, if it is traced.
+    /// The span under which the peers continue the trace of a proposal.
     pub trace: Option<Trace>,
 }
 

@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 use super::{Handle, PROPOSAL_BYTES_MAX, RequestError};
 use crate::logic::replica::{Relief, Room, Ruling};
 use crate::logic::state_machine::quota_cost_bytes;
+use crate::telemetry::stages::{self, Stage};
 
 #[derive(Default)]
 pub(super) struct SharedRoom {
@@ -143,6 +144,7 @@ impl Handle {
     ) -> Result<(), RequestError> {
         let shared = &*self.shared.admission.room;
         let _waiting = WaitingWrite::new(shared);
+        let _stage = stages::during(Stage::Compaction);
         let mut has_caught_up = false;
         let mut led_ms = shared.state.lock().clock_ms;
         loop {

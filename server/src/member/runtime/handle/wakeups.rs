@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::Waiter;
+use super::activity::Reading;
 use crate::config::CLIENT_THREADS_MAX;
 use crate::logic::mvcc::read::View;
 use crate::logic::mvcc::{CachedRows, Rows, RowsError};
@@ -20,6 +21,13 @@ use crate::logic::watch::Hub;
 thread_local! {
     /// The lane of this thread. Lane 0 belongs to the main thread, and serves all threads without a lane.
     static LANE: Cell<usize> = const { Cell::new(0) };
+    /// The moment since which the replies that this thread has got last were waiting for it.
+    static REPLIED: Cell<Option<Reading>> = const { Cell::new(None) };
+}
+
+/// Returns the moment at which the owner thread began to send the replies that this thread is handling.
+pub(super) fn replied() -> Option<Reading> {
+    REPLIED.get()
 }
 
 /// Returns the lane in which replies reach this thread.
@@ -34,8 +42,15 @@ pub struct Replies {
 
 #[derive(Default)]
 struct Lane {
-    ready: Mutex<Vec<(Waiter, Reply)>>,
+    ready: Mutex<Ready>,
     arrived: Notify,
+}
+
+#[derive(Default)]
+struct Ready {
+    replies: Vec<(Waiter, Reply)>,
+    /// The moment at which the first reply was sent.
+    since: Option<Reading>,
 }
 
 impl Default for Replies {
@@ -47,10 +62,18 @@ impl Default for Replies {
 impl Replies {
     /// Hands over the replies of one round and leaves `replies` empty.
     pub fn send(&self, replies: &mut Vec<(Waiter, Reply)>) {
+        self.send_at(replies, None);
+    }
+
+    pub(super) fn send_at(&self, replies: &mut Vec<(Waiter, Reply)>, now: Option<Reading>) {
         let mut used = [false; 1 + CLIENT_THREADS_MAX];
         for (waiter, reply) in replies.drain(..) {
             used[waiter.lane] = true;
-            self.lanes[waiter.lane].ready.lock().push((waiter, reply));
+            let mut ready = self.lanes[waiter.lane].ready.lock();
+            if ready.replies.is_empty() {
+                ready.since = now;
+            }
+            ready.replies.push((waiter, reply));
         }
         for (lane, _) in self.lanes.iter().zip(used).filter(|(_, is_used)| *is_used) {
             lane.arrived.notify_one();
@@ -69,7 +92,10 @@ impl Replies {
         loop {
             arrived.notified().await;
             let ready = std::mem::take(&mut *ready.lock());
-            for (waiter, reply) in ready {
+            if !ready.replies.is_empty() {
+                REPLIED.set(ready.since);
+            }
+            for (waiter, reply) in ready.replies {
                 // Fails if the client has cancelled its request.
                 let _ = waiter.reply.send(reply);
             }

@@ -1,0 +1,263 @@
+//! Sends finished spans to an OpenTelemetry collector, by OTLP over gRPC.
+//!
+//! The threads of a member only append their spans to a queue, and a thread of its own sends them. So a slow or
+//! unreachable collector delays no request. The SDK's queue counts spans, whose size callers can choose through their
+//! keys. This one counts bytes, and drops new spans while it is full.
+//!
+//! The OTLP library reads the variables for headers and for the timeout. It never logs the value of a header.
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock, mpsc};
+use std::time::Duration;
+use std::{env, thread};
+
+use opentelemetry::{Context, KeyValue, Value};
+use opentelemetry_otlp::{ExporterBuildError, SpanExporter, WithTonicConfig as _};
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
+use opentelemetry_sdk::trace::{Span, SpanData, SpanExporter as _, SpanProcessor};
+use parking_lot::Mutex;
+use quorate_transport::{ClientFiles, ClientTls, Connector};
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use super::root_cause;
+use super::traces::TraceError;
+
+/// The memory of the spans that wait for the collector. This is enough for about a thousand traced writes.
+const QUEUE_BYTES_MAX: usize = 8 << 20;
+/// The spans of one RPC. A collector accepts 4 MiB by default.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// The time for which spans gather, unless they fill a batch earlier.
+const SEND_INTERVAL: Duration = Duration::from_secs(1);
+/// Ends an RPC to a collector that has accepted the connection and then hangs.
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The name of this member. Members share their service name, so each span carries this one too.
+static MEMBER: OnceLock<String> = OnceLock::new();
+
+pub(crate) fn name_member(name: &str) {
+    MEMBER.get_or_init(|| name.to_owned());
+}
+
+/// The SDK's end of the queue.
+#[derive(Debug, Default, Clone)]
+pub(super) struct SpanQueue(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    waiting: Mutex<Waiting>,
+    is_due: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Waiting {
+    /// Each span with its size.
+    spans: VecDeque<(SpanData, usize)>,
+    bytes: usize,
+    /// The spans that did not fit since the last batch.
+    dropped: usize,
+    /// Gets a message once the queue is empty.
+    flushed: Option<mpsc::Sender<()>>,
+}
+
+impl SpanQueue {
+    /// Starts the thread that sends the spans to `address`, which is `HOST:PORT` or a URL.
+    pub(super) fn start(address: &str, resource: &Resource) -> Result<Self, TraceError> {
+        let failed = |error| TraceError::Exporter { address: address.to_owned(), error };
+        let connector =
+            connector(address).map_err(ExporterBuildError::InvalidConfiguration).map_err(failed)?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let mut exporter = {
+            let _entered = runtime.enter();
+            let channel = connector.connect_lazy();
+            SpanExporter::builder().with_tonic().with_channel(channel).build().map_err(failed)?
+        };
+        exporter.set_resource(resource);
+        let queue = Self::default();
+        let sender = queue.clone();
+        let send = move || runtime.block_on(sender.send_all(&exporter, &connector));
+        thread::Builder::new().name("traces".into()).spawn(send)?;
+        Ok(queue)
+    }
+
+    async fn send_all(&self, exporter: &SpanExporter, connector: &Connector) {
+        loop {
+            let _ = timeout(SEND_INTERVAL, self.0.is_due.notified()).await;
+            while let Some(batch) = self.take_batch() {
+                let spans = batch.len();
+                let error = match timeout(SEND_TIMEOUT, exporter.export(batch)).await {
+                    Ok(Ok(())) => continue,
+                    Ok(Err(error)) => error.to_string(),
+                    Err(elapsed) => elapsed.to_string(),
+                };
+                let error = connector.handshake_failure().unwrap_or(error);
+                tracing::warn!(spans, error, "cannot send spans to the collector; dropping them");
+            }
+        }
+    }
+
+    /// Takes the oldest spans. If there are none, reports that to a waiting flush.
+    fn take_batch(&self) -> Option<Vec<SpanData>> {
+        let mut waiting = self.0.waiting.lock();
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
+        while batch_bytes < BATCH_BYTES_MAX
+            && let Some((span, bytes)) = waiting.spans.pop_front()
+        {
+            batch.push(span);
+            batch_bytes += bytes;
+        }
+        waiting.bytes -= batch_bytes;
+        if batch.is_empty() {
+            // Fails if the flush has given up.
+            let _ = waiting.flushed.take().map(|flushed| flushed.send(()));
+            return None;
+        }
+        let spans = std::mem::take(&mut waiting.dropped);
+        drop(waiting);
+        if spans > 0 {
+            tracing::warn!(spans, "dropped spans, because the collector takes them too slowly");
+        }
+        Some(batch)
+    }
+}
+
+impl SpanProcessor for SpanQueue {
+    fn on_start(&self, _: &mut Span, _: &Context) {}
+
+    fn on_end(&self, mut span: SpanData) {
+        span.attributes.reserve_exact(1);
+        span.attributes.extend(MEMBER.get().map(|name| KeyValue::new("member", name.as_str())));
+        let bytes = size_bytes(&span);
+        let mut waiting = self.0.waiting.lock();
+        if waiting.bytes + bytes > QUEUE_BYTES_MAX {
+            waiting.dropped += 1;
+            return;
+        }
+        waiting.bytes += bytes;
+        waiting.spans.push_back((span, bytes));
+        if waiting.bytes >= BATCH_BYTES_MAX {
+            self.0.is_due.notify_one();
+        }
+    }
+
+    fn force_flush(&self) -> OTelSdkResult {
+        self.shutdown_with_timeout(SEND_TIMEOUT)
+    }
+
+    fn shutdown_with_timeout(&self, within: Duration) -> OTelSdkResult {
+        let (flushed, is_flushed) = mpsc::channel();
+        self.0.waiting.lock().flushed = Some(flushed);
+        self.0.is_due.notify_one();
+        is_flushed.recv_timeout(within).map_err(|_| OTelSdkError::Timeout(within))
+    }
+}
+
+/// Returns about the memory of a span, which exceeds its encoded size.
+fn size_bytes(span: &SpanData) -> usize {
+    let text_bytes = span.attributes.iter().map(|attribute| match &attribute.value {
+        Value::String(text) => text.as_str().len(),
+        _ => 0,
+    });
+    size_of::<SpanData>()
+        + span.attributes.capacity() * size_of::<KeyValue>()
+        + text_bytes.sum::<usize>()
+        + span.span_context.trace_state().header().len()
+}
+
+/// Returns the way to the collector. The scheme alone decides on TLS, so `https` never falls back to plaintext.
+fn connector(address: &str) -> Result<Connector, String> {
+    let connector = Connector::of_endpoint(address).map_err(|error| root_cause(&error))?;
+    let connector = connector.with(|endpoint| endpoint.connect_timeout(SEND_TIMEOUT));
+    let scheme = address.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
+    match scheme.as_deref() {
+        None | Some("http" | "unix") => Ok(connector),
+        Some("https") => {
+            let files = ClientFiles {
+                ca: file_in("CERTIFICATE"),
+                cert: file_in("CLIENT_CERTIFICATE"),
+                key: file_in("CLIENT_KEY"),
+                skip_verify: false,
+            };
+            if files.cert.is_some() != files.key.is_some() {
+                let both =
+                    "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE and OTEL_EXPORTER_OTLP_CLIENT_KEY";
+                return Err(format!("a certificate needs its key; set both {both}"));
+            }
+            Ok(connector.tls(ClientTls::from_files(&files).map_err(|error| error.to_string())?))
+        }
+        Some(other) => Err(format!("the scheme {other} is unknown; use http or https")),
+    }
+}
+
+fn file_in(option: &str) -> Option<PathBuf> {
+    exporter_variable(option, |name| env::var(name).ok()).map(PathBuf::from)
+}
+
+/// Returns the value of a standard variable. The form for traces takes precedence over the one for all signals.
+fn exporter_variable(option: &str, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let value = |infix| variable(&format!("OTEL_EXPORTER_OTLP_{infix}{option}"));
+    ["TRACES_", ""].into_iter().filter_map(value).find(|value| !value.is_empty())
+}
+
+/// Returns the URL of the collector that OpenTelemetry's variables name, if they name one.
+///
+/// As OpenTelemetry specifies, an endpoint without a scheme means TLS unless the variable `INSECURE` is true.
+pub(crate) fn collector_in(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let endpoint = exporter_variable("ENDPOINT", &variable)?;
+    if endpoint.contains("://") {
+        return Some(endpoint);
+    }
+    let insecure = exporter_variable("INSECURE", &variable);
+    let is_plain = insecure.is_some_and(|text| text.eq_ignore_ascii_case("true"));
+    Some(format!("{}://{endpoint}", if is_plain { "http" } else { "https" }))
+}
+
+#[cfg(test)]
+mod tests {
+    use opentelemetry::trace::{Span as _, Tracer as _, TracerProvider as _};
+    use opentelemetry_sdk::trace::SdkTracerProvider;
+
+    use super::*;
+
+    #[test]
+    fn queue_drops_a_flood_of_large_spans_and_keeps_ordinary_ones() {
+        let queue = SpanQueue::default();
+        let provider = SdkTracerProvider::builder().with_span_processor(queue.clone()).build();
+        let end_spans = |count, key_bytes| {
+            for _ in 0..count {
+                let mut span = provider.tracer("test").start("call");
+                span.set_attribute(KeyValue::new("key", "k".repeat(key_bytes)));
+            }
+        };
+        end_spans(5000, 64);
+        assert_eq!(queue.0.waiting.lock().dropped, 0);
+        end_spans(5000, 4096);
+        assert!(queue.0.waiting.lock().dropped > 3000);
+        assert!(queue.0.waiting.lock().bytes <= QUEUE_BYTES_MAX);
+        while let Some(batch) = queue.take_batch() {
+            assert!(batch.iter().map(size_bytes).sum::<usize>() < 2 * BATCH_BYTES_MAX);
+        }
+        end_spans(1, 4096);
+        assert_eq!(queue.take_batch().unwrap().len(), 1);
+        // No thread would answer the flush.
+        let _ = provider.shutdown_with_timeout(Duration::ZERO);
+    }
+
+    #[test]
+    fn endpoint_without_scheme_means_tls_unless_insecure() {
+        let url = |variables: &[(&str, &str)]| {
+            collector_in(|name| {
+                let option = name.strip_prefix("OTEL_EXPORTER_OTLP_")?;
+                Some(variables.iter().find(|(known, _)| *known == option)?.1.to_owned())
+            })
+        };
+        assert_eq!(url(&[]), None);
+        assert_eq!(url(&[("ENDPOINT", "a:1")]).unwrap(), "https://a:1");
+        assert_eq!(url(&[("ENDPOINT", "a:1"), ("INSECURE", "True")]).unwrap(), "http://a:1");
+        let secure = [("ENDPOINT", "a:1"), ("TRACES_ENDPOINT", "https://b"), ("INSECURE", "true")];
+        assert_eq!(url(&secure).unwrap(), "https://b");
+    }
+}
