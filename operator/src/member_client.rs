@@ -27,6 +27,7 @@ use tonic::{Code, Request, Status};
 use crate::api::keys::CLIENT_PORT;
 use crate::cluster::observed::{Id, Observed, Ordinal};
 use crate::cluster::replies::{DiskRating, Refusal};
+use crate::telemetry::traced;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A change of the member list waits for a sync of each disk.
@@ -155,26 +156,26 @@ impl MemberClient {
     /// The change was refused, or its outcome is unknown.
     pub(crate) async fn add_learner(&self, peer_url: String) -> Result<(), Status> {
         let request = MemberAddRequest { peer_ur_ls: vec![peer_url], is_learner: true };
-        self.cluster().member_add(request).await.map(drop)
+        self.cluster().member_add(traced(request)).await.map(drop)
     }
 
     /// # Errors
     /// The learner has not caught up, the change was refused, or its outcome is unknown.
     pub(crate) async fn promote(&self, id: Id) -> Result<(), Status> {
-        self.cluster().member_promote(MemberPromoteRequest { id: id.0 }).await.map(drop)
+        self.cluster().member_promote(traced(MemberPromoteRequest { id: id.0 })).await.map(drop)
     }
 
     /// # Errors
     /// The change was refused, or its outcome is unknown.
     pub(crate) async fn remove(&self, id: Id) -> Result<(), Status> {
-        self.cluster().member_remove(MemberRemoveRequest { id: id.0 }).await.map(drop)
+        self.cluster().member_remove(traced(MemberRemoveRequest { id: id.0 })).await.map(drop)
     }
 
     /// # Errors
     /// The change was refused, or its outcome is unknown.
     pub(crate) async fn set_peer_url(&self, id: Id, peer_url: String) -> Result<(), Status> {
         let request = MemberUpdateRequest { id: id.0, peer_ur_ls: vec![peer_url] };
-        self.cluster().member_update(request).await.map(drop)
+        self.cluster().member_update(traced(request)).await.map(drop)
     }
 
     /// Returns this member with each peer to which it has no connection. Only the metrics have this fact.

@@ -14,6 +14,7 @@ use tonic::{Code, Status};
 use super::access::{Accounts, Change, Grants, ROOT, changes};
 use super::logins::Mark;
 use crate::api::v1alpha1::{Access, AuthStatus};
+use crate::telemetry::traced;
 
 /// bcrypt ignores any further bytes.
 const PASSWORD_BYTES_MAX: usize = 72;
@@ -92,7 +93,7 @@ impl Session {
         (status.enabled, *revision) = (found.enabled, Some(found.auth_revision));
         status.message = None;
         if desired.is_enabled == Some(false) && status.requested {
-            self.0.auth_disable(pb::AuthDisableRequest {}).await?;
+            self.0.auth_disable(traced(pb::AuthDisableRequest {})).await?;
             *status = AuthStatus::default();
         }
         let is_desired = desired.is_enabled == Some(true);
@@ -122,7 +123,7 @@ impl Session {
             return Ok(());
         }
         if !status.enabled {
-            self.0.auth_enable(pb::AuthEnableRequest {}).await?;
+            self.0.auth_enable(traced(pb::AuthEnableRequest {})).await?;
             status.enabled = true;
         }
         match desired.password {
@@ -155,7 +156,7 @@ impl Session {
             password,
             ..Default::default()
         };
-        self.0.user_change_password(request).await?;
+        self.0.user_change_password(traced(request)).await?;
         if let Some(password) = desired.text
             && let Err(error) =
                 self.0.authenticate(pb::AuthenticateRequest { name, password }).await
@@ -210,29 +211,32 @@ impl Session {
             Change::AddUser => {
                 let password = if name == ROOT { unknown_password()? } else { String::new() };
                 let options = Some(UserAddOptions { no_password: password.is_empty() });
-                auth.user_add(pb::AuthUserAddRequest {
+                auth.user_add(traced(pb::AuthUserAddRequest {
                     name,
                     password,
                     options,
                     ..Default::default()
-                })
+                }))
                 .await
                 .map(drop)
             }
             Change::DeleteUser => {
-                auth.user_delete(pb::AuthUserDeleteRequest { name }).await.map(drop)
+                auth.user_delete(traced(pb::AuthUserDeleteRequest { name })).await.map(drop)
             }
-            Change::AddRole => auth.role_add(pb::AuthRoleAddRequest { name }).await.map(drop),
+            Change::AddRole => {
+                auth.role_add(traced(pb::AuthRoleAddRequest { name })).await.map(drop)
+            }
             Change::DeleteRole => {
-                auth.role_delete(pb::AuthRoleDeleteRequest { role }).await.map(drop)
+                auth.role_delete(traced(pb::AuthRoleDeleteRequest { role })).await.map(drop)
             }
             Change::GrantRole => auth
-                .user_grant_role(pb::AuthUserGrantRoleRequest { user: name, role })
+                .user_grant_role(traced(pb::AuthUserGrantRoleRequest { user: name, role }))
                 .await
                 .map(drop),
-            Change::RevokeRole(role) => {
-                auth.user_revoke_role(pb::AuthUserRevokeRoleRequest { name, role }).await.map(drop)
-            }
+            Change::RevokeRole(role) => auth
+                .user_revoke_role(traced(pb::AuthUserRevokeRoleRequest { name, role }))
+                .await
+                .map(drop),
             Change::Grant((key, end), access) => {
                 let type_ = match access {
                     Access::Read => Type::Read,
@@ -244,9 +248,12 @@ impl Session {
                     key: key.into(),
                     range_end: end.into(),
                 });
-                auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name, perm })
-                    .await
-                    .map(drop)
+                auth.role_grant_permission(traced(pb::AuthRoleGrantPermissionRequest {
+                    name,
+                    perm,
+                }))
+                .await
+                .map(drop)
             }
             Change::Revoke((key, end)) => {
                 let request = pb::AuthRoleRevokePermissionRequest {
@@ -254,7 +261,7 @@ impl Session {
                     key: key.into(),
                     range_end: end.into(),
                 };
-                auth.role_revoke_permission(request).await.map(drop)
+                auth.role_revoke_permission(traced(request)).await.map(drop)
             }
         }
     }
