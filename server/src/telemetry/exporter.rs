@@ -4,7 +4,7 @@
 //! unreachable collector delays no request. The SDK's queue counts spans, whose size callers can choose through their
 //! keys. This one counts bytes, and drops new spans while it is full.
 //!
-//! The OTLP library reads the variables for headers and for the timeout. It never logs the value of a header.
+//! The OTLP library reads the variables for headers. It never logs the value of a header.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The time for which spans gather, unless they fill a batch earlier.
 const SEND_INTERVAL: Duration = Duration::from_secs(1);
 /// Ends an RPC to a collector that has accepted the connection and then hangs.
-const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The name of this member. Members share their service name, so each span carries this one too.
 static MEMBER: OnceLock<String> = OnceLock::new();

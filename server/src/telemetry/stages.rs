@@ -28,7 +28,7 @@ use super::traces::{Trace, is_tracing};
 /// The most spans of stages in one call. A large response alternates between two stages for each of its pieces.
 const SPANS_MAX: usize = 64;
 
-/// What a request is waiting for. `docs/monitoring.md` explains each stage to users.
+/// The work or the event that a request is waiting for. `docs/monitoring.md` explains each stage to users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// The member receives and decodes the request.

@@ -1,7 +1,7 @@
 //! Traces: the spans of calls, sent by OTLP to a collector.
 //!
 //! The span of a call comes from `tracing`, with the target [`TRACES`]. Other spans of `tracing` are not sent. Such a
-//! span costs microseconds even if nobody samples it. So [`call_span`] decides first, and creates only sampled spans.
+//! span costs microseconds even if it is not sampled. So [`call_span`] decides first, and creates only sampled spans.
 //!
 //! The spans below a call are its [stages](super::stages), and the work of other members for its entry. Threads work for
 //! many calls at once, so they record these spans afterwards, with [`Trace::record`].

@@ -195,8 +195,8 @@ impl Api {
             return ReplyBody::of_call(Status::from(Refusal::TOO_MANY_REQUESTS).into_http(), call);
         }
         let ending = cut_off::Ending::of(&request, method, self.context.handle());
-        let checked = self.check_metadata(request.headers(), method, ending, deadline);
-        if let Err(refusal) = call.timing.stopwatch.scope(checked).await {
+        if let Err(refusal) = self.check_metadata(request.headers(), &call, ending, deadline).await
+        {
             return ReplyBody::of_call(Status::from(refusal).into_http(), call);
         }
         let leader_lost = self.leader_lost(&request);
@@ -255,12 +255,12 @@ impl Api {
     async fn check_metadata(
         &self,
         headers: &HeaderMap,
-        method: usize,
+        call: &CallRecord,
         ending: cut_off::Ending,
         deadline: Option<Instant>,
     ) -> Result<(), Refusal> {
         let version = headers::client_version(headers)?;
-        let kind = if METHODS[method].2 == MethodKind::Unary { "unary" } else { "stream" };
+        let kind = if METHODS[call.method].2 == MethodKind::Unary { "unary" } else { "stream" };
         self.metrics.requests.clients.with_label_values(&[kind, version]).inc();
         // "No leader" makes a client give up its leases. So a reopened stream is spared as long as its predecessor would be.
         let is_spared = ending == cut_off::Ending::Renewals
@@ -271,7 +271,8 @@ impl Api {
         // The watchers of a crashed leader arrive during the election. "No leader" would make Kubernetes list again.
         // Another member may have a leader, so the client keeps half of its time.
         let halfway = deadline.map(|end| end - end.saturating_duration_since(Instant::now()) / 2);
-        match headers::until(halfway, self.context.handle().has_leader()).await {
+        let has_leader = call.timing.stopwatch.scope(self.context.handle().has_leader());
+        match headers::until(halfway, has_leader).await {
             Ok(true) => Ok(()),
             Ok(false) | Err(_) => Err(Refusal::NO_LEADER),
         }

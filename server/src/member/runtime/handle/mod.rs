@@ -107,12 +107,17 @@ struct Shared {
     rollback: rollback::RollbackFacts,
     auth: SharedAuth,
     level: Level,
-    disks: Arc<DiskReports>,
-    health: StoreHealth,
+    storage: StorageReports,
     timeline: Timeline,
 }
 
-/// What the stages and the traces of requests need to know about other threads.
+/// The condition of the disks and of the state store, which members report to each other.
+struct StorageReports {
+    disks: Arc<DiskReports>,
+    health: StoreHealth,
+}
+
+/// The work of other threads, from which requests get their stages and spans.
 #[derive(Default)]
 struct Timeline {
     activity: activity::Activity,
@@ -179,8 +184,7 @@ impl Handle {
             contact: contact::SharedContact::default(),
             records: RwLock::default(),
             rollback: rollback::RollbackFacts::default(),
-            disks: Arc::default(),
-            health,
+            storage: StorageReports { disks: Arc::default(), health },
             timeline: Timeline::default(),
         };
         Self { shared: Arc::new(shared) }
@@ -378,7 +382,7 @@ impl Handle {
     }
 
     pub fn disks(&self) -> &Arc<DiskReports> {
-        &self.shared.disks
+        &self.shared.storage.disks
     }
 
     pub(crate) fn traced_entries(&self) -> &TracedEntries {
@@ -386,7 +390,7 @@ impl Handle {
     }
 
     pub(super) fn health(&self) -> &StoreHealth {
-        &self.shared.health
+        &self.shared.storage.health
     }
 
     /// Returns the members in the order of their IDs.
