@@ -15,6 +15,8 @@
 mod archive;
 #[path = "upgrade/full_store.rs"]
 mod full_store;
+#[path = "upgrade/traces.rs"]
+mod traces;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

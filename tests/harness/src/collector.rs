@@ -1,8 +1,8 @@
-//! A collector of OpenTelemetry that keeps all spans in memory.
+//! An OpenTelemetry collector that keeps all spans in memory.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
@@ -10,7 +10,11 @@ use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
 use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
 };
+use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
+use parking_lot::Mutex;
+use quorate_transport::{PortSettings, Reloader};
+use tonic::metadata::MetadataMap;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
@@ -22,7 +26,10 @@ pub struct Collector {
 }
 
 #[derive(Clone, Default)]
-struct Received(Arc<Mutex<Vec<Span>>>);
+struct Received {
+    spans: Arc<Mutex<Vec<Span>>>,
+    last_metadata: Arc<Mutex<MetadataMap>>,
+}
 
 #[tonic::async_trait]
 impl TraceService for Received {
@@ -30,9 +37,10 @@ impl TraceService for Received {
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
+        *self.last_metadata.lock() = request.metadata().clone();
         let resources = request.into_inner().resource_spans.into_iter();
         let spans = resources.flat_map(|resource| resource.scope_spans).flat_map(|of| of.spans);
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(spans);
+        self.spans.lock().extend(spans);
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
@@ -66,6 +74,51 @@ impl Collector {
 
     /// Returns the spans that have arrived since the last call.
     pub fn take(&self) -> Vec<Span> {
-        std::mem::take(&mut self.received.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.received.spans.lock())
+    }
+
+    /// Returns the spans of a trace that have arrived so far.
+    pub fn trace(&self, trace_id: u128) -> Vec<Span> {
+        let spans = self.received.spans.lock();
+        spans.iter().filter(|span| span.trace_id == trace_id.to_be_bytes()).cloned().collect()
+    }
+
+    /// Returns a header of the last RPC.
+    pub fn header(&self, name: &str) -> Option<String> {
+        Some(self.received.last_metadata.lock().get(name)?.to_str().ok()?.to_owned())
+    }
+
+    /// Opens a second port, which takes TLS with these settings, and returns its address.
+    ///
+    /// # Errors
+    /// A file is unusable, or there is no free port.
+    pub fn listen_with_tls(&self, settings: PortSettings) -> anyhow::Result<SocketAddr> {
+        let tls = Arc::clone(Reloader::new(settings)?.current());
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))?;
+        let address = listener.local_addr()?;
+        let plain_address = self.address;
+        let serve = async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                let Ok(mut accepted) = tls.accept(socket).await else { continue };
+                tokio::spawn(async move {
+                    let mut plain = tokio::net::TcpStream::connect(plain_address).await?;
+                    tokio::io::copy_bidirectional(&mut accepted.stream, &mut plain).await
+                });
+            }
+        };
+        std::thread::spawn(move || runtime.block_on(serve));
+        Ok(address)
+    }
+}
+
+/// Returns an attribute of a span as text. The text is empty if the span lacks the attribute.
+pub fn attribute(span: &Span, key: &str) -> String {
+    let found = span.attributes.iter().find(|attribute| attribute.key == key);
+    match found.and_then(|attribute| attribute.value.as_ref()?.value.as_ref()) {
+        Some(Value::StringValue(text)) => text.clone(),
+        Some(Value::IntValue(number)) => number.to_string(),
+        Some(other) => format!("{other:?}"),
+        None => String::new(),
     }
 }

@@ -31,13 +31,15 @@ pub struct Login {
     channel: Channel,
     /// Empty for an anonymous client.
     pub token: String,
+    /// Further metadata of each request, such as `traceparent`.
+    pub metadata: Vec<(&'static str, String)>,
 }
 
 impl Login {
     pub fn anonymous(url: &str) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let channel = runtime.block_on(crate::load::connect(url))?;
-        Ok(Self { runtime, channel, token: String::new() })
+        Ok(Self { runtime, channel, token: String::new(), metadata: Vec::new() })
     }
 
     pub fn of(user: &str, url: &str) -> anyhow::Result<Self> {
@@ -96,6 +98,13 @@ impl Login {
         )
     }
 
+    /// Makes all further requests part of a new sampled trace, and returns its ID.
+    pub fn begin_trace(&mut self) -> u128 {
+        let trace_id = fastrand::u128(1..);
+        self.metadata = vec![("traceparent", format!("00-{trace_id:032x}-{:016x}-01", 1))];
+        trace_id
+    }
+
     /// Writes more than a leader keeps of its Raft log in memory, and more than a WAL segment.
     pub fn outrun_log(&self) -> anyhow::Result<()> {
         let value = "v".repeat(1 << 20);
@@ -128,6 +137,9 @@ impl Login {
         request.set_timeout(TIMEOUT);
         if !self.token.is_empty() {
             request.metadata_mut().insert("token", self.token.parse()?);
+        }
+        for (key, value) in &self.metadata {
+            request.metadata_mut().insert(*key, value.parse()?);
         }
         let (path, mut grpc) = (
             format!("/{package}{method}").parse()?,

@@ -62,6 +62,7 @@ mod saves;
 mod services;
 mod slow_clients;
 mod slow_disk;
+mod slow_requests;
 mod snapshots;
 mod start_and_stop;
 mod stopped_watchers;

@@ -25,7 +25,7 @@ use super::{Outcome, quorate};
 const ROW_BYTES: usize = 33;
 
 /// Returns a file with these quotas, and a program that reads it.
-fn limited(quotas: &str) -> anyhow::Result<(NamedTempFile, Program)> {
+pub(super) fn limited(quotas: &str) -> anyhow::Result<(NamedTempFile, Program)> {
     let file = NamedTempFile::new()?;
     rewrite(&file, quotas)?;
     let flag = format!("--quorate-quota-file={}", file.path().display());

@@ -1,15 +1,24 @@
-//! A collector of OpenTelemetry receives the traces that clients ask for.
+//! An OpenTelemetry collector receives the traces that clients ask for, from all members.
 
-use anyhow::Context as _;
+use std::collections::BTreeSet;
+use std::net::TcpListener;
+
+use anyhow::{Context as _, ensure};
 use opentelemetry_proto::tonic::trace::v1::Span;
-use quorate_harness::collector::Collector;
+use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
+use quorate_harness::collector::{Collector, attribute};
 use quorate_harness::load::connect;
-use quorate_harness::process::Kind;
-use quorate_proto::etcdserverpb::PutRequest;
+use quorate_harness::login::{Login, password};
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::tls::TlsFiles;
+use quorate_harness::process::{Kind, Program, START_DEADLINE, Server};
 use quorate_proto::etcdserverpb::kv_client::KvClient;
+use quorate_proto::etcdserverpb::{self as pb, PutRequest};
+use quorate_transport::{KeyFiles, PortSettings};
 use tonic::Request;
 
-use super::{Outcome, on_both, runtime};
+use super::slow_disk::{until, watch};
+use super::{Outcome, on_both, quorate, runtime};
 
 const TRACE_ID: u128 = 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c;
 const CLIENT_SPAN_ID: u64 = 0xb7ad_6b71_6920_3331;
@@ -43,7 +52,8 @@ fn trace_shows_put_from_call_to_apply() -> Outcome {
         if server.kind() == Kind::Etcd {
             return Ok(());
         }
-        assert_eq!(spans.len(), 4, "{spans:?}");
+        let described = ["key", "response_revision", "member"].map(|key| attribute(call, key));
+        assert_eq!(described, ["a", "3", "default"]);
         let [propose, sync, apply] = [find("propose")?, find("sync")?, find("apply")?];
         assert_eq!(propose.parent_span_id, call.span_id);
         assert_eq!([&sync.parent_span_id, &apply.parent_span_id], [&propose.span_id; 2]);
@@ -59,4 +69,204 @@ fn trace_shows_put_from_call_to_apply() -> Outcome {
         assert!(times.is_sorted(), "{times:?}");
         Ok(())
     })
+}
+
+pub(super) fn tracing_to(collector: &Collector) -> Program {
+    let address = format!("--distributed-tracing-address={}", collector.address());
+    quorate().patient().with(&["--enable-distributed-tracing", &address, "--bcrypt-cost=4"])
+}
+
+/// Returns the members that have recorded a span of this name.
+fn members_with(spans: &[Span], name: &str) -> BTreeSet<String> {
+    spans.iter().filter(|span| span.name == name).map(|span| attribute(span, "member")).collect()
+}
+
+/// Waits until a trace has a span of this name, and returns that span.
+fn await_span(collector: &Collector, trace_id: u128, name: &str) -> anyhow::Result<Span> {
+    let find = || collector.trace(trace_id).into_iter().find(|span| span.name == name);
+    until(name, || Ok(find().is_some()))?;
+    find().context("the collector keeps its spans")
+}
+
+fn await_syncs(collector: &Collector, trace_id: u128, members: usize) -> Outcome {
+    until("all syncs", || Ok(members_with(&collector.trace(trace_id), "sync").len() == members))
+}
+
+#[test]
+fn put_through_a_follower_has_the_append_and_sync_of_each_member() -> Outcome {
+    let collector = Collector::start()?;
+    let cluster = Cluster::start_direct(&tracing_to(&collector), 3)?;
+    let leader = cluster.leader()?;
+    let follower = cluster.others(leader)[0];
+    let mut client = Login::anonymous(&cluster[follower].url())?;
+    let trace_id = client.begin_trace();
+    client.metadata.push(("tracestate", "vendor=private".to_owned()));
+    client.put("key", "secret value")?;
+
+    await_syncs(&collector, trace_id, 3)?;
+    let propose = await_span(&collector, trace_id, "propose")?;
+    let round_trip = await_span(&collector, trace_id, "round trip")?;
+    assert_eq!(attribute(&round_trip, "member"), format!("m{leader}"));
+    assert!(attribute(&round_trip, "peer").starts_with('m'), "{round_trip:?}");
+    let spans = collector.trace(trace_id);
+    assert_eq!(members_with(&spans, "append").len(), 3, "{spans:?}");
+    for span in &spans {
+        let is_own = attribute(span, "member") == format!("m{follower}");
+        assert_eq!(span.trace_state, if is_own { "vendor=private" } else { "" }, "{span:?}");
+        assert!(span.name != "replicate" || span.parent_span_id == propose.span_id, "{span:?}");
+    }
+    assert!(!format!("{spans:?}").contains("secret value"));
+
+    // The entry is on each disk by now, and it has no part of the trace.
+    for segment in std::fs::read_dir(cluster[leader].data_dir().join("member/wal"))? {
+        // The member may rename the segment that it prepares.
+        let Ok(mut bytes) = std::fs::read(segment?.path()) else { continue };
+        bytes.truncate(1 << 20);
+        assert!(!bytes.windows(16).any(|window| window == trace_id.to_be_bytes()));
+    }
+    Ok(())
+}
+
+#[test]
+fn denied_call_has_the_error_status_and_ends_on_its_member() -> Outcome {
+    let collector = Collector::start()?;
+    let cluster = Cluster::start_direct(&tracing_to(&collector), 3)?;
+    let url = cluster[cluster.others(cluster.leader()?)[0]].url();
+    Login::secure(&url)?;
+    let mut shop = Login::of("shop", &url)?;
+    let denied_id = shop.begin_trace();
+    ensure!(shop.put(&"k".repeat(100_000), "v").is_err());
+    let allowed_id = shop.begin_trace();
+    shop.put("shop/a", "v")?;
+    let login = pb::AuthenticateRequest { name: "shop".into(), password: password("shop") };
+    shop.send("Auth/Authenticate", login)?;
+
+    // Each member sends its spans in order, so those of the denied put would have arrived too.
+    await_syncs(&collector, allowed_id, 3)?;
+    await_span(&collector, allowed_id, "etcdserverpb.Auth/Authenticate")?;
+    assert_eq!(members_with(&collector.trace(denied_id), "sync").len(), 1);
+    let denied = await_span(&collector, denied_id, "etcdserverpb.KV/Put")?;
+    assert_eq!(denied.status.as_ref().map(|status| status.code()), Some(StatusCode::Error));
+    assert_eq!(attribute(&denied, "key"), "k".repeat(1024));
+    assert_eq!(attribute(&denied, "user"), "shop");
+    let all = format!("{:?}", collector.take());
+    assert!(!all.contains(&shop.token) && !all.contains(&password("shop")));
+    Ok(())
+}
+
+#[test]
+fn open_streams_hold_no_span_and_a_renewal_continues_on_the_leader() -> Outcome {
+    let collector = Collector::start()?;
+    let cluster = Cluster::start_direct(&tracing_to(&collector), 3)?;
+    let leader = cluster.leader()?;
+    let mut client = Login::anonymous(&cluster[cluster.others(leader)[0]].url())?;
+    client.send("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 7, ttl: 600 })?;
+    let trace_id = client.begin_trace();
+    let _open = watch(&client, "key")?;
+    await_span(&collector, trace_id, "etcdserverpb.Watch/Watch")?;
+
+    client.send("Lease/LeaseKeepAlive", pb::LeaseKeepAliveRequest { id: 7 })?;
+    let renewal = await_span(&collector, trace_id, "renew")?;
+    let asked = await_span(&collector, trace_id, "quoratepb.Peer/Ask")?;
+    assert_eq!(asked.parent_span_id, renewal.span_id);
+    assert_eq!(attribute(&asked, "member"), format!("m{leader}"));
+    Ok(())
+}
+
+#[test]
+fn sampling_rate_traces_calls_but_no_internal_read() -> Outcome {
+    let collector = Collector::start()?;
+    let program = tracing_to(&collector).with(&["--distributed-tracing-sampling-rate=1000000"]);
+    let mut cluster = Cluster::start_direct(&program, 3)?;
+    ensure!(cluster[0].get("/readyz")?.0 == 200);
+    let range = pb::RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };
+    Login::anonymous(&cluster[0].url())?.send("KV/Range", range)?;
+    let mut spans = Vec::new();
+    let is_range = |span: &Span| attribute(span, "range_end") == "b";
+    until("the range is traced", || {
+        spans.extend(collector.take());
+        Ok(spans.iter().any(is_range))
+    })?;
+    cluster.kill(0)?;
+    let mut reads = spans.iter().filter(|span| span.name == "linearize").peekable();
+    assert!(reads.peek().is_some() && reads.all(|span| !span.parent_span_id.is_empty()));
+    Ok(())
+}
+
+const HEADERS: &str = "HEADERS=x-api-key=secret%20key";
+
+/// Returns a program with these variables, whose names lack the prefix `OTEL_EXPORTER_OTLP_`.
+fn with_variables(program: Program, variables: &[&str]) -> Program {
+    let variables = variables.iter().map(|variable| format!("OTEL_EXPORTER_OTLP_{variable}"));
+    program.wrapped(["env".to_owned()].into_iter().chain(variables).collect())
+}
+
+/// Sends a traced put to a new member, and returns the member with the ID of the trace.
+fn traced_put(program: &Program) -> anyhow::Result<(Server, u128)> {
+    let server = Server::start(program)?;
+    let mut client = Login::anonymous(&server.url())?;
+    let trace_id = client.begin_trace();
+    client.put("key", "value")?;
+    Ok((server, trace_id))
+}
+
+#[test]
+fn variables_reach_a_collector_with_mutual_tls_and_headers() -> Outcome {
+    let collector = Collector::start()?;
+    let files = TlsFiles::new()?;
+    let [ca, cert, key] = ["trusted-ca-file", "cert-file", "key-file"].map(|flag| files.path(flag));
+    let mut variables = vec![
+        format!("CERTIFICATE={}", ca.display()),
+        format!("CLIENT_CERTIFICATE={}", cert.display()),
+        format!("CLIENT_KEY={}", key.display()),
+        HEADERS.to_owned(),
+    ];
+    let settings =
+        PortSettings { files: KeyFiles { cert, key }, ca: Some(ca), ..PortSettings::default() };
+    variables.push(format!("ENDPOINT=https://{}", collector.listen_with_tls(settings)?));
+    let variables: Vec<&str> = variables.iter().map(String::as_str).collect();
+    let program = quorate().with(&["--enable-distributed-tracing", "--log-level=debug"]);
+    let (server, trace_id) = traced_put(&with_variables(program.clone(), &variables))?;
+    await_span(&collector, trace_id, "propose")?;
+    assert_eq!(collector.header("x-api-key").as_deref(), Some("secret key"));
+    assert!(!server.log().contains("secret"));
+
+    // The plain port would accept the spans and the header.
+    let plain = format!("TRACES_ENDPOINT=https://{}", collector.address());
+    let variables = [&variables[..], &[&plain]].concat();
+    let (mut server, trace_id) = traced_put(&with_variables(program, &variables))?;
+    server.wait_log("cannot send spans to the collector", START_DEADLINE)?;
+    assert_eq!(collector.trace(trace_id), []);
+    assert!(!server.log().contains("secret"));
+    Ok(())
+}
+
+#[test]
+fn flag_overrides_the_variable_which_alone_enables_nothing() -> Outcome {
+    let [of_flag, of_variable] = [Collector::start()?, Collector::start()?];
+    let endpoint = format!("ENDPOINT=http://{}", of_variable.address());
+    traced_put(&with_variables(quorate(), &[&endpoint]))?.0.terminate()?;
+    let (mut server, trace_id) = traced_put(&with_variables(tracing_to(&of_flag), &[&endpoint]))?;
+    await_span(&of_flag, trace_id, "propose")?;
+    server.terminate()?;
+    assert_eq!(of_variable.take(), []);
+    Ok(())
+}
+
+#[test]
+fn hanging_collector_fails_no_request_and_loses_only_spans() -> Outcome {
+    // The kernel accepts the connection, and the test never reads from it.
+    let hanging = TcpListener::bind("127.0.0.1:0")?;
+    let address = format!("--distributed-tracing-address={}", hanging.local_addr()?);
+    let mut server = Server::start(&quorate().with(&["--enable-distributed-tracing", &address]))?;
+    let mut client = Login::anonymous(&server.url())?;
+    client.begin_trace();
+    // Escaping makes each of these keys 4 KiB long, so the spans exceed the queue and a batch.
+    let (key, range_end) = (vec![0xfe; 1024].into(), vec![0xff; 1024].into());
+    let range = pb::RangeRequest { key, range_end, ..Default::default() };
+    (0..1500).try_for_each(|_| client.send("KV/Range", range.clone()))?;
+    server.wait_log("dropped spans", START_DEADLINE)?;
+    client.put("key", "value")?;
+    ensure!(server.terminate()? == Some(0), "{}", server.log());
+    Ok(())
 }
