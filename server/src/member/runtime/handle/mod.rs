@@ -5,6 +5,7 @@
 //! read    -> Handle::linearize, then Handle::view: past the owner thread
 //! ```
 
+mod activity;
 mod admission;
 mod contact;
 mod disks;
@@ -16,6 +17,7 @@ mod queue;
 mod rollback;
 mod space;
 mod status;
+mod traced;
 mod wakeups;
 mod window;
 
@@ -26,7 +28,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
-use tracing::{Instrument as _, info_span};
 
 use crate::logic::auth::{AuthStore, SharedAuth};
 use crate::logic::consensus::{CallState, ConfState};
@@ -37,12 +38,13 @@ use crate::logic::state_machine::{Alarm, AlarmKind, Member, quota_cost_bytes, wi
 use crate::member::runtime::DiskReports;
 use crate::member::runtime::repair::StoreHealth;
 use crate::storage::data_dir::Level;
-use crate::telemetry::{TRACES, Trace};
+use crate::telemetry::stages::{self, Stage};
 
 pub use crate::logic::consensus::TransferError;
 pub use crate::logic::replica::{Capture, Committed, RequestError, TimeToLive};
 pub(crate) use crate::logic::replica::{Contact, Observer};
 pub use crate::logic::state_machine::{ApplyError, Response};
+pub(super) use activity::ActivityWriter;
 pub(crate) use admission::{Claim, Lane};
 pub(crate) use contact::Standing;
 pub use members::ChangeError;
@@ -51,6 +53,8 @@ pub use peers::{Answer, Asked, AskedLevel, Hash, PeerNetwork, Question};
 pub use queue::{Batch, OwnerQueue, QueueError, Request, Stop, Waiter};
 pub(crate) use space::Shortage;
 pub use status::{LogSync, Status};
+pub(super) use traced::Appended;
+pub(crate) use traced::{TraceHint, TracedEntries};
 pub use wakeups::{Replies, Watches};
 
 /// The most bytes of proposals of this member that have no reply yet. Further ones wait for their turn, as in etcd.
@@ -104,8 +108,22 @@ struct Shared {
     rollback: rollback::RollbackFacts,
     auth: SharedAuth,
     level: Level,
-    disks: disks::DiskFacts,
+    storage: StorageReports,
+    timeline: Timeline,
+}
+
+/// The condition of the disks and of the state store, which members report to each other.
+struct StorageReports {
+    disks: Arc<DiskReports>,
+    facts: disks::DiskFacts,
     health: StoreHealth,
+}
+
+/// The work of other threads, from which requests get their stages and spans.
+#[derive(Default)]
+struct Timeline {
+    activity: activity::Activity,
+    traced_entries: TracedEntries,
 }
 
 /// The applied records that other threads read.
@@ -168,8 +186,12 @@ impl Handle {
             contact: contact::SharedContact::default(),
             records: RwLock::default(),
             rollback: rollback::RollbackFacts::default(),
-            disks: disks::DiskFacts::default(),
-            health,
+            storage: StorageReports {
+                disks: Arc::default(),
+                facts: disks::DiskFacts::default(),
+                health,
+            },
+            timeline: Timeline::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -182,7 +204,8 @@ impl Handle {
     /// [`RequestError`]. After a timeout the command may still be applied, if it had reached a log or a peer connection.
     pub async fn propose(&self, command: Bytes) -> Result<Committed, RequestError> {
         let call = OpenCall::default();
-        self.submit(self.prepare(command, call.proposer(None)).await?).await
+        let proposal = self.prepare(command, call.proposer(None)).await?;
+        self.begin_wait(Some("propose")).end_with(self.submit(proposal).await)
     }
 
     /// Does everything for a proposal that precedes the queue of the owner.
@@ -211,7 +234,7 @@ impl Handle {
     ) -> Result<Committed, RequestError> {
         let event = Event::Propose { id, command };
         let reply = self.in_time(self.ask_admitted(id, event, Some(permit), Some(proposer)));
-        match reply.instrument(info_span!(target: TRACES, "propose")).await? {
+        match reply.await? {
             Reply::Committed(committed) => Ok(committed),
             reply => unexpected(&reply),
         }
@@ -229,8 +252,7 @@ impl Handle {
             return Ok(());
         }
         let id = self.next_id();
-        let reply = self.ask_in_time(id, Event::ReadIndex { id });
-        match reply.instrument(info_span!(target: TRACES, "linearize")).await? {
+        match self.ask_in_time(id, Event::ReadIndex { id }).await? {
             Reply::ReadReady => Ok(()),
             reply => unexpected(&reply),
         }
@@ -366,11 +388,15 @@ impl Handle {
     }
 
     pub fn disks(&self) -> &Arc<DiskReports> {
-        &self.shared.disks.reports
+        &self.shared.storage.disks
+    }
+
+    pub(crate) fn traced_entries(&self) -> &TracedEntries {
+        &self.shared.timeline.traced_entries
     }
 
     pub(super) fn health(&self) -> &StoreHealth {
-        &self.shared.health
+        &self.shared.storage.health
     }
 
     /// Returns the members in the order of their IDs.
@@ -454,7 +480,8 @@ impl Handle {
 
     /// Queues a request and waits for its reply until the timeout.
     async fn ask_in_time(&self, id: RequestId, event: Event) -> Result<Reply, RequestError> {
-        self.in_time(self.ask(id, event)).await
+        let span = matches!(event, Event::ReadIndex { .. }).then_some("linearize");
+        self.begin_wait(span).end_with(self.in_time(self.ask(id, event)).await)
     }
 
     /// Waits for a reply until the timeout of requests.
@@ -492,7 +519,8 @@ impl Handle {
     ) -> Result<Reply, RequestError> {
         let (reply, wait) = oneshot::channel();
         let waiter = Waiter { reply, permit, lane: wakeups::lane() };
-        let request = Request { id, event, waiter, trace: Trace::current() };
+        let trace = proposer.as_ref().and_then(|_| stages::trace_for_peers());
+        let request = Request { id, event, waiter, trace };
         self.queue().push_request_of(request, proposer).map_err(|error| match error {
             QueueError::Full => RequestError::TooManyRequests,
             QueueError::Closed => RequestError::Stopped,
@@ -510,6 +538,7 @@ impl Handle {
         if compacted <= self.view().finished_compaction() {
             return Ok(());
         }
+        let _stage = stages::during(Stage::Compaction);
         self.shared.admission.awaited_compaction.fetch_max(compacted, Ordering::Relaxed);
         let mut finished = std::pin::pin!(self.compaction_finished(compacted));
         loop {

@@ -18,6 +18,7 @@ use super::{Handle, PROPOSAL_BYTES_MAX, RequestError};
 use crate::logic::mvcc::Sizes;
 use crate::logic::replica::{Relief, Room, Ruling};
 use crate::logic::state_machine::quota_cost_bytes;
+use crate::telemetry::stages::{self, Stage};
 
 #[derive(Default)]
 pub(super) struct SharedRoom {
@@ -144,6 +145,7 @@ impl Handle {
     ) -> Result<(), RequestError> {
         let shared = &*self.shared.admission.room;
         let _waiting = WaitingWrite::new(shared);
+        let _stage = stages::during(Stage::Compaction);
         let mut has_caught_up = false;
         let mut led_ms = shared.state.lock().clock_ms;
         loop {
