@@ -155,16 +155,21 @@ impl SpanProcessor for SpanQueue {
     }
 }
 
+/// The memory of one member of `tracestate` beside its text: two strings, each with its own allocation.
+const STATE_MEMBER_BYTES: usize = 112;
+
 /// Returns about the memory of a span, which exceeds its encoded size.
 fn size_bytes(span: &SpanData) -> usize {
     let text_bytes = span.attributes.iter().map(|attribute| match &attribute.value {
         Value::String(text) => text.as_str().len(),
         _ => 0,
     });
+    let state = span.span_context.trace_state().header();
     size_of::<SpanData>()
         + span.attributes.capacity() * size_of::<KeyValue>()
         + text_bytes.sum::<usize>()
-        + span.span_context.trace_state().header().len()
+        + state.len()
+        + state.split_terminator(',').count() * STATE_MEMBER_BYTES
 }
 
 /// Returns the way to the collector. The scheme alone decides on TLS, so `https` never falls back to plaintext.
@@ -186,7 +191,9 @@ fn connector(address: &str) -> Result<Connector, String> {
                     "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE and OTEL_EXPORTER_OTLP_CLIENT_KEY";
                 return Err(format!("a certificate needs its key; set both {both}"));
             }
-            Ok(connector.tls(ClientTls::from_files(&files).map_err(|error| error.to_string())?))
+            // An expired certificate must fail the export, and not the start of the member.
+            let tls = ClientTls::from_files_on_demand(&files).map_err(|error| error.to_string())?;
+            Ok(connector.tls(tls))
         }
         Some(other) => Err(format!("the scheme {other} is unknown; use http or https")),
     }

@@ -54,7 +54,12 @@ fn trace_shows_put_from_call_to_apply() -> Outcome {
         }
         let described = ["key", "response_revision", "member"].map(|key| attribute(call, key));
         assert_eq!(described, ["a", "3", "default"]);
-        let [propose, sync, apply] = [find("propose")?, find("sync")?, find("apply")?];
+        // The wait may also include the end of the first put's apply, or the start of a later sync.
+        let named = |name: &'static str| spans.iter().filter(move |span| span.name == name);
+        let propose = find("propose")?;
+        let sync = named("sync").min_by_key(|span| span.end_time_unix_nano).context("no sync")?;
+        let apply =
+            named("apply").max_by_key(|span| span.end_time_unix_nano).context("no apply")?;
         assert_eq!(propose.parent_span_id, call.span_id);
         assert_eq!([&sync.parent_span_id, &apply.parent_span_id], [&propose.span_id; 2]);
         let times = [

@@ -314,11 +314,19 @@ impl Context {
     }
 
     /// Returns whether the applied users permit an encoded command. Only apply decides, but the peers would have recorded
-    /// their spans by then. Only the owner thread knows the keys of a lease, so a revocation needs the role `root` here.
+    /// their spans by then. Only the owner thread knows the keys of a lease, so a revocation, or a put with a lease, needs the
+    /// role `root` here.
     fn is_known_to_permit(&self, caller: &Caller, command: &Bytes) -> bool {
         let Ok(request) = state_machine::Request::decode(command.clone()) else { return false };
         let no_leases = Lessor::default();
+        let mut has_lease = |put: &crate::logic::mvcc::Put| put.lease.is_some_and(|id| id != 0);
+        let attaches_lease = match &request.command {
+            state_machine::Command::Put(put) => has_lease(put),
+            state_machine::Command::Txn(txn) => txn.any_put(&mut has_lease),
+            _ => false,
+        };
         let check = |rights: Rights<'_>| match &request.command {
+            _ if attaches_lease => rights.root(),
             state_machine::Command::Put(put) => rights.put(put, &no_leases),
             state_machine::Command::DeleteRange(delete) => rights.delete(delete),
             state_machine::Command::Txn(txn) => rights.txn(txn, &no_leases),

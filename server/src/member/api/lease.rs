@@ -122,6 +122,11 @@ impl LeaseService {
         let LeaseTimeToLiveRequest { id, keys } = request;
         let turn = self.context.handle().read_turn(caller.account.client()).await;
         let _turn = turn.map_err(Refusal::from)?;
+        // Only the leader's answer shows whether the caller may read the keys.
+        let may_be_denied = || self.context.judge(caller, |rights| rights.root()).is_err();
+        if keys && stages::trace_for_peers().is_some() && may_be_denied() {
+            stages::withhold_trace();
+        }
         let found = self.context.handle().time_to_live(id, keys).await.map_err(Refusal::from)?;
         if let Some(lease) = found.as_ref().filter(|_| keys) {
             // The keys come from the leader, so the users must be as new.

@@ -10,6 +10,8 @@ use crate::member::net::Account;
 use crate::telemetry::stages::{Stage, StageTimes, Stopwatch};
 use crate::telemetry::{Parent, RequestSpan, code_name};
 
+const RENEWAL_METHOD: &str = "LeaseKeepAlive";
+
 /// A request that has ended.
 pub(crate) struct Finished<'a> {
     pub(crate) service: &'static str,
@@ -28,19 +30,28 @@ impl Finished<'_> {
     pub(crate) fn report(self, is_slow: bool, span: Option<RequestSpan>) {
         let Self { service, method, elapsed, times, subject, user, .. } = self;
         let address = self.account.to_string();
-        if is_slow {
-            tracing::warn!(
-                service,
-                method,
-                elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX),
-                code = code_name(self.code as usize),
-                subject,
-                address,
-                user,
-                longest_stage = times.longest(elapsed),
-                stages = times.text(),
-                "slow request"
-            );
+        macro_rules! log_line {
+            () => {
+                tracing::warn!(
+                    service,
+                    method,
+                    elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX),
+                    code = code_name(self.code as usize),
+                    subject,
+                    address,
+                    user,
+                    longest_stage = times.longest(elapsed),
+                    stages = times.text(),
+                    "slow request"
+                )
+            };
+        }
+        // The logs limit the lines of each call site. Thousands of renewals end together after an election, and must not
+        // push out the lines of slow puts.
+        match method {
+            _ if !is_slow => {}
+            RENEWAL_METHOD => log_line!(),
+            _ => log_line!(),
         }
         let Some(span) = span else { return };
         let texts = [("subject", subject), ("address", address), ("user", user)];
@@ -96,7 +107,7 @@ impl Drop for RenewalRecord {
         }
         let finished = Finished {
             service: "etcdserverpb.Lease",
-            method: "LeaseKeepAlive",
+            method: RENEWAL_METHOD,
             code: self.code,
             elapsed,
             times: self.stopwatch.stop(ended),

@@ -281,8 +281,11 @@ impl Member {
             if !*is_witness_known && self.handle.may_prove_rollback(&message) {
                 *is_witness_known = Box::pin(self.peers.ask_witness(greeting, &self.handle)).await;
             }
-            traced.note_response(&message, || self.peers.label_of(greeting.from));
+            let acknowledged_index = message.acknowledged_index();
             self.handle.queue().push_message(message);
+            if let Some(index) = acknowledged_index {
+                traced.note_response(greeting.from, index, || self.peers.label_of(greeting.from));
+            }
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Receiver;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use super::borrower::{Borrower, Departure};
 use super::flusher_thread::{ABANDON_TIMEOUT, FlusherThread};
@@ -402,6 +402,7 @@ impl<B: BackgroundWork> Owner<B> {
             }
             if self.effects.is_empty() {
                 self.report_activity(began + turn);
+                self.timings.synced.drain(..).for_each(|(entry, synced)| entry.record(synced));
                 return Ok(());
             }
             self.perform(has_rows && has_replies)?;
@@ -434,13 +435,14 @@ impl<B: BackgroundWork> Owner<B> {
         Ok(())
     }
 
-    /// Syncs the WAL if anything needs that, and records the spans of the traced entries.
+    /// Syncs the WAL if anything needs that, and notes that time for the traced entries.
     fn sync(&mut self) -> Result<(), RunError> {
         if self.log.will_sync() {
             self.timings.activity.enter(&self.handle, Stage::Sync, Instant::now());
         }
         self.log.sync_if_needed(&self.handle.status().log_sync)?;
-        self.timings.unsynced.drain(..).for_each(Appended::synced);
+        let Timings { unsynced, synced, .. } = &mut self.timings;
+        synced.extend(unsynced.drain(..).map(|entry| (entry, SystemTime::now())));
         Ok(())
     }
 

@@ -18,6 +18,8 @@ pub(super) struct Timings {
     pub(super) activity: ActivityWriter,
     /// The traced entries that the next sync covers.
     pub(super) unsynced: Vec<Appended>,
+    /// The traced entries with the end of their sync. Their spans wait until the replies have left.
+    pub(super) synced: Vec<(Appended, SystemTime)>,
 }
 
 impl Timings {
@@ -27,6 +29,7 @@ impl Timings {
             compaction: CompactionTimes::new(metrics),
             activity: ActivityWriter::default(),
             unsynced: Vec::new(),
+            synced: Vec::new(),
         }
     }
 }

@@ -18,6 +18,7 @@
 //!   replication before it counts as `leader`.
 //! - The reply may wait for a busy client thread. That time counts as `response`, whatever the owner thread does meanwhile.
 
+use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
@@ -56,6 +57,9 @@ struct Clock {
     current: usize,
     /// The start of the current activity.
     last: Reading,
+    /// The latest time at which a request has read the clock. The owner thread reports its activities a moment late, and
+    /// must not change what that request has seen.
+    read_at: Cell<Instant>,
     /// The last change of the term or the leader.
     election: Reading,
     /// Empty unless the member sends traces.
@@ -65,13 +69,21 @@ struct Clock {
 impl Default for Activity {
     fn default() -> Self {
         let last = Reading { at: Instant::now(), totals_ns: [0; ACTIVITIES.len()] };
-        Self(Mutex::new(Clock { current: 0, last, election: last, history: VecDeque::new() }))
+        let read_at = Cell::new(last.at);
+        Self(Mutex::new(Clock {
+            current: 0,
+            last,
+            read_at,
+            election: last,
+            history: VecDeque::new(),
+        }))
     }
 }
 
 impl Clock {
     fn read(&self, now: Instant) -> Reading {
-        let mut reading = Reading { at: now.max(self.last.at), ..self.last };
+        self.read_at.set(now.max(self.read_at.get()));
+        let mut reading = Reading { at: self.read_at.get(), ..self.last };
         reading.totals_ns[self.current] += (reading.at - self.last.at).as_nanos() as u64;
         reading
     }
@@ -81,6 +93,7 @@ impl Clock {
     }
 
     fn enter(&mut self, stage: Stage, now: Instant) {
+        let now = now.max(self.read_at.get());
         if is_tracing() {
             if self.history.len() == HISTORY_MAX {
                 self.history.pop_front();

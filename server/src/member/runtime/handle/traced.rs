@@ -161,11 +161,10 @@ impl TracedEntries {
         hints
     }
 
-    /// Records the round trips that a message of a peer completes.
-    pub(crate) fn note_response(&self, message: &Message, peer_name: impl Fn() -> String) {
-        let Some(index) = message.acknowledged_index() else { return };
+    /// Records the round trips that a peer completes by acknowledging the entry at `index`.
+    pub(crate) fn note_response(&self, from: u64, index: u64, peer_name: impl Fn() -> String) {
         let Some(mut table) = self.table_if_used() else { return };
-        let Some(trips) = table.round_trips.get_mut(&message.from()) else { return };
+        let Some(trips) = table.round_trips.get_mut(&from) else { return };
         let count = trips.partition_point(|trip| trip.index <= index);
         let completed: Vec<RoundTrip> = trips.drain(..count).collect();
         drop(table);
@@ -216,14 +215,13 @@ impl Appended {
         Self { written: SystemTime::now(), ..self }
     }
 
-    /// Records the spans of an entry that is on disk now.
-    pub(in crate::member::runtime) fn synced(self) {
-        let now = SystemTime::now();
+    /// Records the spans of an entry that has been on disk since `synced`.
+    pub(in crate::member::runtime) fn record(self, synced: SystemTime) {
         let span = self.parent.trace().begin("replicate", self.arrived);
         span.describe(vec![KeyValue::new("raft_index", self.index.cast_signed())]);
         span.record(Stage::Append.name(), self.began, self.written);
-        span.record(Stage::Sync.name(), self.written, now);
-        span.end(now);
+        span.record(Stage::Sync.name(), self.written, synced);
+        span.end(synced);
     }
 }
 
