@@ -109,9 +109,18 @@ fn end_process_on_panic() {
     }));
 }
 
+fn has_collector_variables() -> bool {
+    std::env::vars_os().any(|(name, _)| name.as_encoded_bytes().starts_with(b"OTEL_EXPORTER_OTLP_"))
+}
+
 fn run_member(mut config: Config, log_dialect: LogDialect) -> ExitCode {
     let traces = match config.traces.as_ref().map(Traces::start).transpose() {
         Ok(traces) => traces,
+        // Pods often get OpenTelemetry's variables from a webhook. Release 0.7 starts whatever they say.
+        Err(error) if has_collector_variables() => {
+            config.notices.push(format!("{error}; this member sends no traces"));
+            None
+        }
         Err(error) => return refuse_start(&error),
     };
     if let Err(error) = telemetry::init_logs_in_dialect(&config.log, log_dialect, traces.as_ref()) {

@@ -65,7 +65,7 @@ struct Waiting {
 impl SpanQueue {
     /// Starts the thread that sends the spans to `address`, which is `HOST:PORT` or a URL.
     pub(super) fn start(address: &str, resource: &Resource) -> Result<Self, TraceError> {
-        let failed = |error| TraceError::Exporter { address: address.to_owned(), error };
+        let failed = |error| TraceError::Exporter { address: without_credentials(address), error };
         let connector =
             connector(address).map_err(ExporterBuildError::InvalidConfiguration).map_err(failed)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -197,6 +197,14 @@ fn connector(address: &str) -> Result<Connector, String> {
         }
         Some(other) => Err(format!("the scheme {other} is unknown; use http or https")),
     }
+}
+
+/// Returns an address for the logs. A URL may have a password before its host.
+fn without_credentials(address: &str) -> String {
+    let Some((before, host)) = address.rsplit_once('@') else { return address.to_owned() };
+    before
+        .split_once("://")
+        .map_or_else(|| host.to_owned(), |(scheme, _)| format!("{scheme}://{host}"))
 }
 
 fn file_in(option: &str) -> Option<PathBuf> {

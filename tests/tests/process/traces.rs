@@ -275,3 +275,14 @@ fn hanging_collector_fails_no_request_and_loses_only_spans() -> Outcome {
     ensure!(server.terminate()? == Some(0), "{}", server.log());
     Ok(())
 }
+
+/// On an IPv6 node, the usual `http://$(HOST_IP):4317` becomes such a URL.
+#[test]
+fn invalid_endpoint_variable_stops_no_member_and_shows_no_password() -> Outcome {
+    let variable = "OTEL_EXPORTER_OTLP_ENDPOINT=http://user:hidden@::1:4317";
+    let program = quorate().with(&["--enable-distributed-tracing"]);
+    let server = Server::start(&program.wrapped(vec!["env".to_owned(), variable.to_owned()]))?;
+    let log = server.log();
+    assert!(log.contains("this member sends no traces") && !log.contains("hidden"), "{log}");
+    Ok(())
+}

@@ -174,7 +174,7 @@ fn without_quorum(situation: &Situation, wait: &Wait) -> Vec<String> {
         _ => parts.push(format!(
             "{RECOVER_QUORUM} acts only once a majority counts as lost and all other members respond; a member counts as \
              lost if its node is gone or its pod cannot get a node or its volume for longer than repair.after, or if you \
-             give up its data by `kubectl -n {namespace} delete pvc/PVC pod/POD`"
+             give up its data by `kubectl -n {namespace} delete pvc/PVC pod/POD --wait=false`"
         )),
     }
     parts.extend(waiting_replacement(cluster, observed));

@@ -17,6 +17,7 @@ use tonic::Status;
 use crate::logic::auth::Secret;
 use crate::member::api::errors::Refusal;
 use crate::member::fair::{Client, FairSemaphore};
+use crate::telemetry::stages::{self, Stage};
 
 /// The bytes of a password that bcrypt uses.
 const PASSWORD_BYTES_MAX: usize = 72;
@@ -102,6 +103,7 @@ impl Passwords {
     ) -> Result<bool, Refusal> {
         let password: Vec<u8> = password.bytes().take(PASSWORD_BYTES_MAX).collect();
         let cost = self.cost;
+        let _stage = stages::during(Stage::Admission);
         let _turn = self.logins.acquire(client, 1).await;
         self.run(move |known| {
             let verified = hash.and_then(|hash| known.check(&password, &hash.0));
@@ -117,6 +119,7 @@ impl Passwords {
         &self,
         work: impl FnOnce(&mut Verified) -> T + Send + 'static,
     ) -> Result<T, Refusal> {
+        let _stage = stages::during(Stage::Admission);
         let Some(jobs) = &self.jobs else { return Ok(work(&mut Verified::default())) };
         let (sender, result) = oneshot::channel();
         let job = move |verified: &mut Verified| {
