@@ -29,6 +29,25 @@ impl Model<'_> {
         own.max_by_key(|(chunk, _)| (self.epoch(chunk), chunk.reading.listed_tick))
     }
 
+    /// Whether a restore may take another timeline for the newest, although that timeline cannot restore `state`.
+    ///
+    /// Two archivers can write one history to two timelines that end in the same state. If the writer of `end` has lost
+    /// its order note, the product takes the timeline that still has a note. It looks for a revision only in the newest
+    /// timeline that spans it, because after a rollback another timeline has other data under the same number.
+    fn yields_to_damaged_twin(&self, end: &Object, state: &State) -> bool {
+        let is_twin = |other: &&Object| {
+            let is_equal = other.last().id == end.last().id && other.users == end.users;
+            let has_note = other.writer.is_some_and(|writer| self.note_tick(writer).is_some());
+            is_equal && has_note && self.is_restorable(other)
+        };
+        let has_lost_state = |twin: &Object| {
+            let mut own = self.objects.iter().filter(|object| object.timeline == twin.timeline);
+            own.any(|object| object.states[0].revision <= state.revision)
+                && !self.restorable.contains(&(twin.timeline, state.id))
+        };
+        self.has_lost_notes(end) && self.ends().into_iter().filter(is_twin).any(has_lost_state)
+    }
+
     fn is_undamaged(&self) -> bool {
         self.has_marker
             && self.objects.iter().all(|object| object.is_intact)
@@ -85,12 +104,12 @@ impl World<'_> {
                 model.states_at(end.timeline, revision).iter().all(|it| it.id == state.id);
             let is_restorable = model.restorable.contains(&(end.timeline, state.id));
             (is_plain && is_restorable && !model.hides_branch(end.timeline, revision))
-                .then_some(state)
+                .then_some((end, state))
         });
         match (self.restore(Target::Revision(revision), None), own) {
             (Ok(restored), _)
                 if restored.revision != revision
-                    || own.is_some_and(|state| !restored.is(state)) =>
+                    || own.is_some_and(|(_, state)| !restored.is(state)) =>
             {
                 violation(RIGHT, format!("revision {revision} is not {restored:?}"))
             }
@@ -98,8 +117,31 @@ impl World<'_> {
                 self.check_state(model, &restored)?;
                 self.check_other_member(&restored)
             }
+            (Err(error), Some((end, state))) if model.yields_to_damaged_twin(end, state) => {
+                self.check_advice(model, &error, end.timeline, state)
+            }
             (Err(error), Some(_)) => violation(UNREFUSED, format!("revision {revision}: {error}")),
             (Err(_), None) => Ok(()),
+        }
+    }
+
+    /// Checks that a refusal prints the flags for `state` in `timeline`, and that these flags restore that state.
+    fn check_advice(
+        &mut self,
+        model: &Model<'_>,
+        refusal: &ArchiveError,
+        timeline: TimelineId,
+        state: &State,
+    ) -> Checked {
+        let flags = format!("`--to-revision {} --timeline {timeline}`", state.revision);
+        if !refusal.to_string().contains(&flags) {
+            return violation(UNREFUSED, format!("the refusal does not name {flags}: {refusal}"));
+        }
+        (self.trace)(format_args!("a refusal names {flags}"));
+        match self.restore(Target::Revision(state.revision), Some(timeline)) {
+            Ok(restored) if restored.is(state) => self.check_state(model, &restored),
+            Ok(restored) => violation(RIGHT, format!("{flags} gives {restored:?}")),
+            Err(error) => violation(UNREFUSED, format!("{flags}: {error}")),
         }
     }
 
