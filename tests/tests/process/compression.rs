@@ -71,7 +71,10 @@ fn members_with_and_without_the_setting_have_the_same_data() -> Outcome {
 fn restore_compresses_only_with_its_own_setting() -> Outcome {
     let original = Server::start(&quorate().patient().with(&[SETTING]))?;
     let revision = put_pods(&original.url())?;
-    eventually(|| Ok(ensure!(reports_compression(&original)?)))?;
+    eventually(|| {
+        ensure!(reports_compression(&original)?);
+        Ok(())
+    })?;
     let expected = Client::open(&original.url())?.all(revision)?;
     let saved = save(&original)?;
 

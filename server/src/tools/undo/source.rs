@@ -14,7 +14,7 @@ use crate::tools::backup::archive::{Archive, Event, Excerpt, Snapshot, Stretch, 
 pub(crate) enum Backup {
     Snapshot(Arc<Snapshot>),
     /// The user may have chosen a timeline.
-    Archive(Archive, Option<TimelineId>),
+    Archive(Box<Archive>, Option<TimelineId>),
 }
 
 pub(super) const TIME_NEEDS_ARCHIVE: &str =

@@ -42,7 +42,7 @@ pub(in crate::cli::ctl) async fn open(args: &ArgMatches) -> Result<Option<Backup
         let location = Location::parse(place)?;
         let keyring = keys::given(args)?;
         if let Some(archive) = Archive::find(&location, keyring.clone()).await {
-            return Ok(Backup::Archive(archive, timeline));
+            return Ok(Backup::Archive(Box::new(archive), timeline));
         }
         let file = snapshot::fetch(&location, &keyring).await?;
         Ok::<_, CommandError>(Backup::Snapshot(Snapshot::open(file, &location.to_string()).await?))
