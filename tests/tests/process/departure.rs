@@ -11,6 +11,15 @@ use tonic::{Code, Status};
 use super::slow_disk::{Balancer, put, watch};
 use super::{Outcome, quorate};
 
+/// After a GOAWAY, tonic may hand one more request to the closing connection, which never sends its body. No server can
+/// prevent that. etcd's Go client sends such a request on the next connection, and reports no error.
+fn put_as_go_does(client: &Login) -> anyhow::Result<u64> {
+    let was_never_sent = |error: &anyhow::Error| {
+        error.chain().any(|cause| cause.downcast_ref().is_some_and(hyper::Error::is_canceled))
+    };
+    put(client).or_else(|error| if was_never_sent(&error) { put(client) } else { Err(error) })
+}
+
 #[test]
 fn clients_move_without_a_failed_put() -> Outcome {
     let start_dir = tempfile::tempdir()?;
@@ -33,7 +42,7 @@ fn clients_move_without_a_failed_put() -> Outcome {
     // `until` would hide a failed put.
     fs::write(start_dir.path().join("move-clients"), "now")?;
     let deadline = Instant::now() + START_DEADLINE;
-    while put(&balanced)? == leaving_id {
+    while put_as_go_does(&balanced)? == leaving_id {
         ensure!(Instant::now() < deadline, "the client has not moved");
     }
     let ended = balanced.next(&mut balanced_watch).err().context("the watch got an event")?;

@@ -61,6 +61,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/state",
         "cluster/status",
         "cluster/status/",
+        "cluster/switches",
         "cluster/topology",
         "cluster/volume_failure",
     ],
@@ -68,13 +69,7 @@ const WITHOUT_IO: &[&[&str]] = &[
     &["job_state", "job_state/"],
     // The restore Job is an object of the cluster.
     &["backup/job", "backup/readiness", "backup/settings", "backup/state", "owners", "pods"],
-    &[
-        "cluster/desired",
-        "cluster/observed",
-        "cluster/inventory",
-        "cluster/replies",
-        "cluster/switches",
-    ],
+    &["cluster/desired", "cluster/observed", "cluster/inventory", "cluster/replies"],
     &["conditions", "values"],
     &["api", "api/"],
 ];
