@@ -36,7 +36,8 @@ pub(super) struct Repeats {
 
 impl Repeats {
     fn of(headers: &HeaderMap) -> Self {
-        let timeout = headers.get("grpc-timeout").and_then(|it| parse_timeout(it.to_str().ok()?));
+        let timeout =
+            header(headers, "grpc-timeout").and_then(|it| parse_timeout(it.to_str().ok()?));
         Self { timeout_ms: timeout.and_then(|timeout| timeout.as_millis().try_into().ok()) }
     }
 }
@@ -47,9 +48,17 @@ pub(super) struct Token {
     pub(super) author: OnceLock<Author>,
 }
 
+/// Returns the first value of a header, whose `name` is in lower case.
+///
+/// Each RPC looks for several headers that it usually lacks. It has only a few, and comparing their names is cheaper than
+/// `HeaderMap::get`, which validates and hashes `name` each time.
+pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a HeaderValue> {
+    headers.iter().find_map(|(found, value)| (found.as_str() == name).then_some(value))
+}
+
 /// Returns the header with the token of a request.
 pub(crate) fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
-    headers.get("token").or_else(|| headers.get(http::header::AUTHORIZATION))
+    header(headers, "token").or_else(|| headers.get(http::header::AUTHORIZATION))
 }
 
 /// Parses up to eight digits and a unit, like `300m` for 300 milliseconds.
@@ -70,12 +79,12 @@ pub(crate) fn parse_timeout(text: &str) -> Option<Duration> {
 
 /// Returns whether a gRPC call comes from etcd's Go client, which sends this header and repeats refused calls.
 pub(crate) fn repeats_refused_calls(headers: &HeaderMap) -> bool {
-    headers.contains_key("client-api-version")
+    header(headers, "client-api-version").is_some()
 }
 
 /// Returns whether a client wants an error instead of a wait while there is no leader.
 pub(crate) fn requires_leader(headers: &HeaderMap) -> bool {
-    headers.get("hasleader").is_some_and(|value| value == "true")
+    header(headers, "hasleader").is_some_and(|value| value == "true")
 }
 
 impl Caller {
@@ -89,7 +98,7 @@ impl Caller {
             let text = value.as_bytes().strip_prefix(b"Bearer ").unwrap_or(value.as_bytes());
             Arc::new(Token { text: Secret(Bytes::copy_from_slice(text)), author: OnceLock::new() })
         });
-        let is_proxied = headers.contains_key("grpcgateway-accept");
+        let is_proxied = header(headers, "grpcgateway-accept").is_some();
         // The next attempt of a call that requires a leader could get "no leader", which ends a write.
         let repeats = repeats_refused_calls(headers) && !requires_leader(headers);
         let repeats = repeats.then(|| Repeats::of(headers));

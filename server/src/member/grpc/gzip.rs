@@ -16,6 +16,7 @@ use tonic::Status;
 use super::body::{cut_short, too_long};
 use super::request_body::Source;
 use crate::logic::watch::PREFIX_LEN;
+use crate::member::api::caller::header;
 use crate::member::api::watch::take_front;
 use crate::member::net::Held;
 
@@ -31,7 +32,8 @@ const DECODER_BYTES: usize = 96 << 10;
 
 /// Returns whether the requests of a call may be compressed. Removes the header, which tonic would refuse.
 pub(super) fn take_header(headers: &mut HeaderMap) -> bool {
-    headers.get(ENCODING).is_some_and(|name| name == "gzip") && headers.remove(ENCODING).is_some()
+    header(headers, ENCODING).is_some_and(|name| name == "gzip")
+        && headers.remove(ENCODING).is_some()
 }
 
 /// Returns the messages of `source`, none of which is compressed or longer than `len_max`.

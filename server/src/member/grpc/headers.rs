@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::member::api::caller::parse_timeout;
+use crate::member::api::caller::{header, parse_timeout};
 use crate::member::api::errors::Refusal;
 
 /// Digits of the minor version in a metrics label. The client chooses the version, and labels are kept for
@@ -39,7 +39,7 @@ pub(super) fn check_call(
 
 /// Returns when the client stops waiting, if its `grpc-timeout` says so.
 pub(super) fn deadline(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
-    let Some(value) = headers.get("grpc-timeout") else { return Ok(None) };
+    let Some(value) = header(headers, "grpc-timeout") else { return Ok(None) };
     let timeout = value.to_str().ok().and_then(parse_timeout);
     let timeout = timeout.ok_or_else(|| Status::internal("malformed grpc-timeout"))?;
     Ok(Some(Instant::now() + timeout))
@@ -71,7 +71,7 @@ pub(super) async fn until<T>(
 /// # Errors
 /// The version is not text.
 pub(super) fn client_version(headers: &HeaderMap) -> Result<&str, Refusal> {
-    let Some(version) = headers.get("client-api-version") else { return Ok("unknown") };
+    let Some(version) = header(headers, "client-api-version") else { return Ok("unknown") };
     let version = std::str::from_utf8(version.as_bytes());
     let version = version.map_err(|_| Refusal::INVALID_CLIENT_VERSION)?;
     let is_minor = |minor: &str| {
