@@ -160,6 +160,8 @@ class HistoryScenarios:
         old_tag = self.last_image.rsplit(":", 1)[1]
         value = "v" * 17_000
         compressed = lambda: metric_sum(name, "quorate_state_store_compressed")
+        # The scenarios before this one may have left the operator of the last release.
+        self.install()
         with self.cluster("compressed") as name:
             etcdctl = lambda *words: kubectl("exec", f"{name}-0", "--", "etcdctl", *words)
             etcdctl("put", "large", value)
