@@ -20,6 +20,10 @@ use crate::logic::replica::{Relief, Room, Ruling};
 use crate::logic::state_machine::quota_cost_bytes;
 use crate::telemetry::stages::{self, Stage};
 
+/// A large write passes a store that is still too full, once compactions have freed this many times its size during its
+/// wait. All members together then add far less than those compactions free.
+const FREED_BYTES_PER_PASSING_BYTE: u64 = 16;
+
 #[derive(Default)]
 pub(super) struct SharedRoom {
     /// The size below which no write waits for a compaction. It is unset without the setting.
@@ -42,6 +46,8 @@ struct State {
     clock_ms: u64,
     /// The time for which writes have been waiting without a compaction freeing any space.
     stalled_ms: u64,
+    /// The history that compactions have freed while writes waited, since this member last admitted a large write.
+    freed_bytes: u64,
 }
 
 /// The space of an admitted write, which counts until this is dropped.
@@ -84,7 +90,22 @@ impl Drop for Space {
 }
 
 impl State {
+    /// A member with a slow disk finishes each compaction later than its peers. By then, a flood through those peers has
+    /// taken the freed space, so this member would never see room, and its own large writes would starve.
     fn judge(&self, write_bytes: u64) -> Ruling {
+        let has_earned_turn = self.room.is_some_and(|room| {
+            let is_large = !room.limits.is_small(write_bytes);
+            is_large
+                && !room.has_alarm
+                && self.freed_bytes / FREED_BYTES_PER_PASSING_BYTE >= write_bytes
+        });
+        match self.judge_by_room(write_bytes) {
+            Ruling::Wait if has_earned_turn => Ruling::Admit,
+            ruling => ruling,
+        }
+    }
+
+    fn judge_by_room(&self, write_bytes: u64) -> Ruling {
         self.room.map_or(Ruling::Admit, |room| room.judge(write_bytes, self.flying_bytes))
     }
 }
@@ -125,6 +146,7 @@ impl Handle {
         if state.room.is_none_or(|room| room.limits.is_small(write_bytes)) {
             return Ok(Space::default());
         }
+        state.freed_bytes = 0;
         state.flying_bytes += write_bytes;
         Ok(Space(Some((Arc::clone(shared), write_bytes))))
     }
@@ -203,6 +225,7 @@ impl Handle {
         let has_other_rule = Room { fill: before.fill, ..room } != before;
         // The end of a lease frees a few bytes too, which says nothing about the compaction.
         if room.fill.history_bytes() < before.fill.history_bytes() {
+            state.freed_bytes += before.fill.history_bytes() - room.fill.history_bytes();
             state.stalled_ms = 0;
         }
         drop(state);
@@ -218,6 +241,9 @@ impl Handle {
         let mut state = shared.state.lock();
         state.clock_ms += elapsed_ms;
         state.stalled_ms = if has_waiting_writes { state.stalled_ms + elapsed_ms } else { 0 };
+        if !has_waiting_writes {
+            state.freed_bytes = 0;
+        }
         drop(state);
         shared.changed.notify_waiters();
         has_waiting_writes
