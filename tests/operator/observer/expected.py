@@ -76,6 +76,7 @@ EXPECTED: dict[str, Expected] = {
     # Wrong settings and certificates
     "broken_image": {"broken": MEMBER_DOWN},
     "cert_manager": {"managed": NO_CERTIFICATE},
+    "compressed_rollback": {"compressed": REFUSED},
     "fitted": {"fitted": REFUSED, "refitted": NONE},
     "helm_wait": {"classless": NONE, "mistaken": REFUSED, "awaited": NONE},
     "kamaji": {"tenants": {"CertificateProblem"}},
