@@ -141,8 +141,8 @@ def exit_once(*_: object) -> None:
     sys.exit("interrupted")
 
 
-def main() -> None:
-    options = parse_options()
+def isolate() -> None:
+    """Enters mount and network namespaces of its own, so that no mount and no port outlives this process."""
     for number in ENDING_SIGNALS:
         signal.signal(number, exit_once)
     if ctypes.CDLL(None).unshare(CLONE_NEWNS | CLONE_NEWNET) != 0:
@@ -150,6 +150,10 @@ def main() -> None:
     subprocess.run(["mount", "--make-rprivate", "/"], check=True)
     subprocess.run(["ip", "link", "set", "lo", "mtu", str(MTU_BYTES), "up"], check=True)
 
+
+def main() -> None:
+    options = parse_options()
+    isolate()
     columns = [measure(server, options) for server in options.servers]
     print()
     for row in table(options, columns):

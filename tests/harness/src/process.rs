@@ -407,6 +407,14 @@ impl Server {
         &self.data_dir
     }
 
+    /// Returns the file with the keys and their history.
+    pub(crate) fn state_path(&self) -> PathBuf {
+        self.data_dir.join(match self.kind() {
+            Kind::Etcd => "member/snap/db",
+            Kind::Quorate => "member/state.redb",
+        })
+    }
+
     /// Returns a temporary folder on the file system of the data directory. Dropping the server deletes it.
     pub fn folder(&self) -> &Path {
         self.folder.path()

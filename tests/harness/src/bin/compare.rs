@@ -25,7 +25,7 @@ struct Options {
     /// Path of the quorate binary [default: the one built with the same cargo profile]
     #[arg(long)]
     quorate: Option<PathBuf>,
-    /// Path of the kube-apiserver binary, for the Kubernetes rows and Faults [default: the one on the PATH]
+    /// Path of the kube-apiserver binary, for the rows of Kubernetes, Faults and Pods [default: the one on the PATH]
     #[arg(long, value_name = "PATH")]
     kube_apiserver: Option<PathBuf>,
     /// The server that is compared with etcd. `etcd` shows how much the ratios vary by chance
@@ -44,6 +44,8 @@ struct Options {
     #[arg(long, value_parser = clap::value_parser!(u64).range(10_000..))]
     keys: Option<u64>,
     /// Objects in the store of the rows Restore, Backup, CatchUp, List and Growth; at least 10000 [default: 300000, about 1 GB]
+    ///
+    /// In the rows of Pods, the number of Pods. Each takes 30 KB with its history.
     #[arg(long, value_parser = clap::value_parser!(u64).range(10_000..))]
     objects: Option<u64>,
     /// One size for all those objects, at most 30000 [default: mixed]
@@ -56,7 +58,7 @@ struct Options {
     /// Use mutual TLS with P-256 certificates for clients and peers
     #[arg(long)]
     tls: bool,
-    /// Rows to measure, separated by commas [default: all that clusters of this size have]
+    /// Rows to measure, separated by commas [default: all that clusters of this size have, except those of Pods]
     #[arg(long, value_enum, value_delimiter = ',')]
     rows: Vec<Group>,
     /// Also write the report as JSON to this file
@@ -139,7 +141,9 @@ fn measure_rows(ours: Program, etcd: Program, options: Options) -> anyhow::Resul
     let mut possible = Group::of(options.members);
     possible.retain(|group| {
         use Group::{Archive, Backup, CatchUp, Repair, Restore, Transfers};
-        !options.tls || !matches!(group, Transfers | Restore | Backup | CatchUp | Repair | Archive)
+        let is_plaintext_only = group.has_large_pods()
+            || matches!(group, Transfers | Restore | Backup | CatchUp | Repair | Archive);
+        !(options.tls && is_plaintext_only)
     });
     if let Some(group) = options.rows.iter().find(|group| !possible.contains(group)) {
         let tls = if options.tls { " --tls" } else { "" };
@@ -153,13 +157,14 @@ fn measure_rows(ours: Program, etcd: Program, options: Options) -> anyhow::Resul
     let kube_apiserver = options.kube_apiserver.or_else(|| locate::on_path("kube-apiserver"));
     if let Some(path) = &kube_apiserver {
         ensure!(path.is_file(), "there is no file {}", path.display());
-    } else if possible.iter().any(Group::needs_kube_apiserver) {
+    } else {
         ensure!(!options.rows.iter().any(Group::needs_kube_apiserver), NO_KUBE_APISERVER);
-        if options.rows.is_empty() {
+        if options.rows.is_empty() && options.members > 1 {
             eprintln!("skipping the Kubernetes rows and Faults: {NO_KUBE_APISERVER}");
         }
         possible.retain(|group| !group.needs_kube_apiserver());
     }
+    possible.retain(|group| !group.has_large_pods());
     let groups = if options.rows.is_empty() { possible } else { options.rows };
     let scale = if options.quick { Scale::QUICK } else { Scale::WHOLE };
     let (keys, has_transfers) =

@@ -111,14 +111,10 @@ pub fn script(program: &Program, scale: &Scale, kube_apiserver: &Path) -> anyhow
     let mut api_server = ApiServer::spawn(kube_apiserver, &cluster.urls())?;
     new_runtime()?.block_on(create_namespace(&mut api_server))?;
 
-    let status = Command::new("python3")
-        .args(["-I", "-c", include_str!("write_secrets.py")])
-        .args(api_server.script_arguments())
-        .arg((SECRETS / scale.divisor).to_string())
-        .status()
-        .context("cannot run python3")?;
+    let count = (SECRETS / scale.divisor).to_string();
+    let ran = run_script(include_str!("write_secrets.py"), &api_server, &[count]);
     cluster.check_running()?;
-    ensure!(status.success(), "write_secrets.py failed with {status}");
+    ran?;
     Ok(Sample::from([("script_cpu", usage(&mut cluster)?.cpu.as_secs_f64())]))
 }
 
@@ -146,11 +142,27 @@ pub fn steady(program: &Program, scale: &Scale, kube_apiserver: &Path) -> anyhow
     })
 }
 
-fn new_runtime() -> std::io::Result<Runtime> {
+/// Runs Python source, whose first arguments tell it how to reach the API server.
+pub(super) fn run_script(
+    source: &str,
+    api_server: &ApiServer,
+    arguments: &[String],
+) -> anyhow::Result<()> {
+    let status = Command::new("python3")
+        .args(["-I", "-c", source])
+        .args(api_server.script_arguments())
+        .args(arguments)
+        .status()
+        .context("cannot run python3")?;
+    ensure!(status.success(), "the Python client of kube-apiserver failed with {status}");
+    Ok(())
+}
+
+pub(super) fn new_runtime() -> std::io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build()
 }
 
-async fn create_namespace(api_server: &mut ApiServer) -> anyhow::Result<()> {
+pub(super) async fn create_namespace(api_server: &mut ApiServer) -> anyhow::Result<()> {
     api_server.wait_ready().await?;
     api_server.client().await?.create("/api/v1/namespaces", NAMESPACE.to_owned()).await?;
     Ok(())

@@ -1,6 +1,7 @@
 //! A store with a million keys of 1.6 KB, or as many as `--keys` says: latency, memory, restart and compaction.
 //! The transfers add a backup, a restore and a new member.
 
+use std::borrow::Borrow;
 use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -28,9 +29,9 @@ pub(super) const LAST_KEY: &str = "last";
 /// The longest time of one step.
 pub(super) const DEADLINE: Duration = Duration::from_secs(1200);
 
-struct Restored {
-    backup_s: f64,
-    restore_s: f64,
+pub(super) struct Restored {
+    pub(super) backup_s: f64,
+    pub(super) restore_s: f64,
 }
 
 pub fn store(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
@@ -113,12 +114,16 @@ fn transfer(program: &Program, mut cluster: Cluster, sample: &mut Sample) -> any
     Ok(())
 }
 
-/// Saves a backup of the first member, deletes the cluster, and restores the backup with the server's own tool.
-fn save_and_restore(program: &Program, cluster: Cluster) -> anyhow::Result<Restored> {
+/// Saves a backup of the first member, and restores it with the server's own tool. A cluster that is passed by value is
+/// deleted in between.
+pub(super) fn save_and_restore(
+    program: &Program,
+    cluster: impl Borrow<Cluster>,
+) -> anyhow::Result<Restored> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("backup.db");
     let mut save = snapshot_command(program, "etcdctl", "save", &file);
-    let backup_s = seconds_of(save.args(["--endpoints", &cluster[0].url()]))?;
+    let backup_s = seconds_of(save.args(["--endpoints", &cluster.borrow()[0].url()]))?;
     drop(cluster);
 
     let _cached = CachedFile::of(&file)?;

@@ -32,6 +32,7 @@ pub mod leasing;
 pub mod million;
 mod objects;
 pub mod page;
+mod pods;
 pub mod ranges;
 pub mod reconnects;
 pub mod report;
@@ -81,12 +82,17 @@ type TakeSample = fn(&Program, &Scale) -> anyhow::Result<Sample>;
 type TakeSamples = fn(&[Program], &Scale) -> anyhow::Result<Vec<Sample>>;
 type TakeApiServerSample = fn(&Program, &Scale, &Path) -> anyhow::Result<Sample>;
 
-/// Scenarios under a real `kube-apiserver`.
-const UNDER_API_SERVER: [(Group, TakeApiServerSample); 4] = [
+/// Scenarios that run under a real `kube-apiserver`, or get their values from one.
+const UNDER_API_SERVER: [(Group, TakeApiServerSample); 9] = [
     (Group::Kubernetes, kubernetes::secrets),
     (Group::KubernetesScript, kubernetes::script),
     (Group::KubernetesSteady, kubernetes::steady),
     (Group::KubernetesSyncs, kubernetes::syncs),
+    (Group::Pods, pods::routine),
+    (Group::PodsUncompressed, pods::uncompressed),
+    (Group::PodsCatchUp, pods::members::catch_up),
+    (Group::PodsSustained, pods::sustained),
+    (Group::PodsReplacement, pods::members::replacement),
 ];
 
 /// Scenarios whose samples take seconds, with a null run of their own.

@@ -67,7 +67,7 @@ impl Stores {
                 Group::Backup => store.back_up()?,
                 Group::Restore => store.restore()?,
                 Group::Growth => {
-                    let state_path = store.state_path();
+                    let state_path = store.server.state_path();
                     growth::sample(&mut store.server, &state_path, &store.objects, scale)?
                 }
                 _ => store.catch_up(*group == Group::Repair)?,
@@ -98,13 +98,7 @@ impl Store {
 
     /// Locks the state store into the page cache.
     fn warm(&self) -> anyhow::Result<CachedFile> {
-        CachedFile::of(&self.state_path())
-    }
-
-    fn state_path(&self) -> PathBuf {
-        let is_etcd = self.program.kind == Kind::Etcd;
-        let name = if is_etcd { "member/snap/db" } else { "member/state.redb" };
-        self.server.data_dir().join(name)
+        CachedFile::of(&self.server.state_path())
     }
 
     fn cpu_s(&self) -> anyhow::Result<f64> {

@@ -7,13 +7,20 @@ use serde::Serialize;
 use super::faults::figures::FaultRow;
 use super::rows::{Group, ROWS, Row};
 use super::statistics::Spread;
-use super::{Measured, Pair, Setup};
+use super::{Measured, Pair, Setup, pods};
 
 const TARGETS: [&str; 3] = ["must", "goal", "stretch"];
 /// A null run with fewer ratios is too often on one side of 1.0 by chance.
 const NULL_RATIOS_MIN: usize = 3;
 /// Figures that count rare events, which a median would hide.
-const EVENTS: [&str; 2] = ["elections", "lost_leases"];
+const EVENTS: [&str; 6] = [
+    "elections",
+    "lost_leases",
+    "pods_failed",
+    "pods_catch_up_failed",
+    "replacement_failed",
+    "sustained_failed",
+];
 /// A lone put may take this time in addition to that of the disk.
 const LONE_PUT_ABOVE_DISK_US: f64 = 150.0;
 /// The figures of a quiet client beside a flood, each with its text and its highest value.
@@ -78,7 +85,7 @@ impl Report {
         };
         Report {
             programs: [&setup.ours, &setup.etcd].map(|program| program.path.display().to_string()),
-            rows: ROWS.iter().filter_map(row).collect(),
+            rows: all_rows().filter_map(row).collect(),
             syncs,
             faults,
             notes: measured
@@ -122,6 +129,10 @@ impl ReportRow {
             None => format!("{met} (without a null run)"),
         }
     }
+}
+
+fn all_rows() -> impl Iterator<Item = &'static Row> {
+    ROWS.iter().chain(&pods::rows::ROWS)
 }
 
 /// Returns a figure of all pairs, or `None` if a sample lacks it.
@@ -178,7 +189,7 @@ fn conditions(measured: &Measured) -> Vec<String> {
 /// Returns a note with the medians of each figure that has no row.
 fn other_figures(measured: &Measured) -> Vec<String> {
     let Some((sample, _)) = measured.pairs.first() else { return Vec::new() };
-    let has_row = |figure: &str| ROWS.iter().any(|row| row.figure == figure);
+    let has_row = |figure: &str| all_rows().any(|row| row.figure == figure);
     sample
         .keys()
         .filter(|figure| !has_row(figure))

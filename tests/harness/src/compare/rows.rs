@@ -101,6 +101,16 @@ pub enum Group {
     List,
     /// Compactions, a steady load, a restart and cold lists in that store; the lists need root
     Growth,
+    /// Disk, CPU and latency of large Pods at 1,000 updates a second, through a compaction, a flood and a backup; needs root
+    Pods,
+    /// Disk and CPU of those Pods without compression, and when they are encrypted
+    PodsUncompressed,
+    /// Time until a new member behind a slow link has those Pods
+    PodsCatchUp,
+    /// 15 minutes of those updates in a container of 4 GiB, and a start after a kill; needs root
+    PodsSustained,
+    /// Those updates while the leader is killed and replaced; needs --members 3
+    PodsReplacement,
 }
 
 impl Group {
@@ -108,11 +118,11 @@ impl Group {
     pub fn of(members: usize) -> Vec<Group> {
         use Group::{
             Failover, Faults, Get, Greedy, Idle, Kubernetes, KubernetesScript, KubernetesSteady,
-            KubernetesSyncs, Put, PutLatency, PutRate, Reconnects, Update,
+            KubernetesSyncs, PodsReplacement, Put, PutLatency, PutRate, Reconnects, Update,
         };
         let of_one = |group: &Group| {
-            !matches!(group, PutRate | Failover | Reconnects | Idle)
-                && !group.needs_kube_apiserver()
+            !matches!(group, PutRate | Failover | Reconnects | Idle | PodsReplacement)
+                && !group.runs_under_kube_apiserver()
         };
         match members {
             1 => Group::value_variants().iter().copied().filter(of_one).collect(),
@@ -131,11 +141,28 @@ impl Group {
                 KubernetesSyncs,
                 Faults,
                 Idle,
+                PodsReplacement,
             ],
         }
     }
 
     pub fn needs_kube_apiserver(&self) -> bool {
+        self.runs_under_kube_apiserver() || self.has_large_pods()
+    }
+
+    /// These groups take hours and tens of GB with the default options, so they run only if `--rows` names them.
+    pub fn has_large_pods(self) -> bool {
+        matches!(
+            self,
+            Self::Pods
+                | Self::PodsUncompressed
+                | Self::PodsCatchUp
+                | Self::PodsSustained
+                | Self::PodsReplacement
+        )
+    }
+
+    fn runs_under_kube_apiserver(self) -> bool {
         matches!(
             self,
             Self::Kubernetes
@@ -160,7 +187,7 @@ pub struct Row {
     pub targets: [f64; 3],
 }
 
-const fn row(
+pub(super) const fn row(
     group: Group,
     (figure, unit): (&'static str, &'static str),
     what: &'static str,
@@ -170,7 +197,7 @@ const fn row(
 }
 
 /// The only target is to be as good as etcd.
-const EQUAL: [f64; 3] = [1.0, 0.0, 0.0];
+pub(super) const EQUAL: [f64; 3] = [1.0, 0.0, 0.0];
 
 /// All rows in the order of the table. A text that begins with dots continues the row above.
 pub const ROWS: [Row; 79] = [

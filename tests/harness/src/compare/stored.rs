@@ -11,8 +11,8 @@ use super::sample::{
 };
 use crate::load::{Keys, Plan, WatchStream, Work, connect};
 use crate::login::Login;
+use crate::process::Program;
 use crate::process::cluster::Cluster;
-use crate::process::{Kind, Program};
 
 /// The number of small values, and of large values.
 const KEYS: u64 = 245_000;
@@ -103,11 +103,8 @@ impl Store {
 
     /// Locks the state stores into the page cache, as far as they have grown.
     fn warm(&mut self) -> anyhow::Result<()> {
-        let cached = self.cluster.as_mut().iter().map(|server| {
-            let name =
-                if server.kind() == Kind::Etcd { "member/snap/db" } else { "member/state.redb" };
-            CachedFile::of(&server.data_dir().join(name))
-        });
+        let cached =
+            self.cluster.as_mut().iter().map(|server| CachedFile::of(&server.state_path()));
         self.cached = cached.collect::<anyhow::Result<_>>()?;
         Ok(())
     }

@@ -32,6 +32,7 @@ mod keys;
 mod objects;
 mod open;
 mod paced;
+pub(crate) mod pods;
 mod session;
 mod watchers;
 mod work;

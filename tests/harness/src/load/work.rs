@@ -107,7 +107,7 @@ impl Work {
     }
 }
 
-fn put(key: Bytes, value: &Bytes, lease: i64) -> RequestOp {
+pub(super) fn put(key: Bytes, value: &Bytes, lease: i64) -> RequestOp {
     let put = PutRequest { key, value: value.clone(), lease, ..Default::default() };
     RequestOp { request: Some(Operation::RequestPut(put)) }
 }

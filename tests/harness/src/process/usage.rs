@@ -68,6 +68,12 @@ pub fn peak_resident_bytes(pid: u32) -> anyhow::Result<u64> {
     Ok(field(&std::fs::read_to_string(format!("/proc/{pid}/status"))?, "VmHWM:")? * 1024)
 }
 
+/// Returns the anonymous memory of a process. Unlike [`Usage::of`], this does not make the kernel walk the page tables of
+/// that process, so it may be polled during a measurement.
+pub(crate) fn anonymous_bytes(pid: u32) -> anyhow::Result<u64> {
+    Ok(field(&std::fs::read_to_string(format!("/proc/{pid}/status"))?, "RssAnon:")? * 1024)
+}
+
 /// Returns the CPU time of each living thread of a process, by its directory in `/proc`.
 pub fn cpu_by_thread(pid: u32) -> anyhow::Result<BTreeMap<PathBuf, Duration>> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?.filter_map(|thread| {
