@@ -11,7 +11,7 @@ jobs:
       fail-fast: false
       matrix:
         # Each step of `.ci/full` that runs without the lab, which needs cgroup v1. One runner lacks the time and the disk for all.
-        step: [advisories, variants, threads, optimized, fresh, clients, objects, accidents, stores, alerts, gitops, guest, rehearse, mutants, upgrade, operator, newest, release, publish, install, minimal, macos, portable, fuzz]
+        step: [advisories, variants, threads, optimized, fresh, clients, outside, objects, accidents, stores, alerts, gitops, guest, rehearse, mutants, upgrade, operator, newest, release, publish, install, minimal, macos, portable, fuzz]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     env:
@@ -29,7 +29,7 @@ jobs:
         with:
           init-shell: none
       - run: rustup toolchain install
-      - name: Let the tests mount small disks
+      - name: Let the tests mount small disks and create networks
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/full "$STEP"
         env:

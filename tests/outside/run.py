@@ -160,6 +160,10 @@ def link_binaries(server: Path, binaries: Path) -> None:
         raise CannotStart(f"{server} is not an executable file; give the path of the server's binary")
     installed = subprocess.run([HERE.parent / "lab/install", "etcd"], stdout=subprocess.PIPE, text=True, check=True)
     (binaries / "etcd").symlink_to(server.resolve())
+    # etcd's suites choose their flags and scenarios by this line.
+    version = subprocess.run([binaries / "etcd", "--version"], capture_output=True, text=True, check=False)
+    if "etcd Version:" not in version.stdout:
+        raise CannotStart(f"under the name `etcd`, `{server} --version` prints no `etcd Version:`; give a server's binary")
     for tool in ("etcdctl", "etcdutl"):
         (binaries / tool).symlink_to(Path(installed.stdout.strip(), tool))
 
