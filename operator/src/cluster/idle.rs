@@ -4,7 +4,7 @@
 //! Certificate, which the operator may not watch. The [Secrets of users](crate::user_secrets) have a poller of their
 //! own. A monitor only triggers a reconcile with fresh reads, so no step relies on the monitor's observations.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Secret;
@@ -18,7 +18,7 @@ use super::replies::DiskRating;
 use crate::api::v1alpha1::ClusterStatus;
 use crate::backup::backoff::{SecretVersions, has_changed};
 use crate::backup::secret_versions;
-use crate::member_client::{MemberClient, Members};
+use crate::member_client::{MemberClient, MemberReply, Members};
 use crate::objects::Find as _;
 use crate::queue::{Next, RESYNC, jittered};
 
@@ -36,6 +36,8 @@ type Versions = Vec<(String, Option<String>)>;
 pub(crate) struct Idle {
     pub(crate) clients: Members,
     pub(crate) statuses: BTreeMap<Ordinal, StatusResponse>,
+    /// The members whose state store is compressed, which a reconcile notes on their PVCs.
+    pub(crate) compressed: BTreeSet<Ordinal>,
     pub(crate) members: Vec<Member>,
     pub(crate) slow_disks: BTreeMap<Ordinal, DiskRating>,
     /// The auth revision before the operator compared the users, if it keeps them.
@@ -125,10 +127,12 @@ impl Idle {
         let (mut applied, mut last) = (Vec::new(), None::<&MemberClient>);
         for (ordinal, before) in &self.statuses {
             let client = last.insert(self.clients.get(ordinal)?.as_ref().ok()?);
-            let status = client.status().await.ok()?;
+            let MemberReply { status, is_compressed } = client.status_reply().await.ok()?;
             applied.push(status.raft_applied_index);
             let rating = client.clone().slow_disk().await;
-            if !is_similar(before, &status) || rating.as_ref() != self.slow_disks.get(ordinal) {
+            let has_same_disk = rating.as_ref() == self.slow_disks.get(ordinal)
+                && is_compressed == self.compressed.contains(ordinal);
+            if !is_similar(before, &status) || !has_same_disk {
                 return Some(false);
             }
         }

@@ -23,7 +23,7 @@ use crate::api::v1alpha1::{
 use crate::cluster::children::Children;
 use crate::cluster::desired::CONTAINER;
 use crate::cluster::secure::names::subject_name;
-use crate::cluster::switches;
+use crate::cluster::{compression, switches};
 use crate::context::{Context, MANAGER};
 
 const REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "128Mi")];
@@ -102,10 +102,14 @@ fn missing_records(
 /// Such a cluster is not always new: it may have adopted PVCs, whose members must go on as they were. The data of
 /// `fromBackup` has a past too, and its owner may keep history on purpose. `fromNewest` counts as new, because the same
 /// manifest creates the first cluster and its successors, which must all behave alike.
+///
+/// Members of 0.7 would ignore the setting of compression until their upgrade, which would then end their way back unasked.
 fn choose_switches(object: &QuorateCluster, children: &Children) -> ConfigSwitches {
     if children.claims.is_empty() {
         let is_new = object.spec.bootstrap.from_backup.is_none();
-        return ConfigSwitches { compact_when_full: is_new, compress: is_new };
+        let has_old_image =
+            object.spec.pods.image.tag.as_deref().is_some_and(compression::is_too_old);
+        return ConfigSwitches { compact_when_full: is_new, compress: is_new && !has_old_image };
     }
     let mut noted =
         children.claims.iter().filter_map(|claim| claim.annotations().get(SWITCHES_ANNOTATION));
@@ -350,6 +354,8 @@ mod tests {
         assert!(compresses(&new) && compresses(&of_release_0_7(set_to(true))));
         assert!(!compresses(&old) && !compresses(&off) && !compresses(&created(backup)));
         assert_eq!(variable(&off), ["true"], "the other switch stays");
+        let with_tag = |tag: &str| created(json!({"image": {"tag": tag}}));
+        assert!(!compresses(&with_tag("0.7.0")) && compresses(&with_tag("0.8.0")));
 
         assert_eq!(template_hash(&created(set_to(true))), template_hash(&new));
         assert_ne!(template_hash(&off), template_hash(&new));

@@ -287,6 +287,7 @@ impl Security {
         is_done.then_some(Idle {
             clients,
             statuses: seen.replies.statuses,
+            compressed: seen.compressed,
             members: seen.replies.members,
             slow_disks: seen.slow_disks.ratings,
             auth_revision: self.auth_revision,
