@@ -253,6 +253,20 @@ pub(crate) fn rename(stage: Stage) {
     with_state(|state| state.stage = Some(stage));
 }
 
+/// Returns when the current stage began, or the present moment outside of a call.
+///
+/// A reading of the clock costs a third of a percent of a get, so the latency metrics share the stopwatch's readings.
+pub(crate) fn stage_began() -> Instant {
+    with_state(|state| state.since).unwrap_or_else(Instant::now)
+}
+
+/// Begins `stage`, and returns that moment.
+pub(crate) fn begin(stage: Stage) -> Instant {
+    let now = Instant::now();
+    with_state(|state| state.switch(Some(stage), now));
+    now
+}
+
 /// Keeps the request in `stage` until the result is dropped, and then returns to the current stage.
 pub(crate) fn during(stage: Stage) -> During {
     During { former: with_state(|state| state.enter(Some(stage))).flatten() }

@@ -117,8 +117,9 @@ pub(crate) fn is_tracing() -> bool {
 /// Starts the span of a call, if the call is sampled. If the client traces the call, its span is the parent.
 pub fn call_span(path: &str, headers: &HeaderMap) -> Span {
     let Some(&sampled_per_million) = SAMPLED_PER_MILLION.get() else { return Span::none() };
-    let client = headers
-        .contains_key("traceparent")
+    // A call has only a few headers, so comparing their names is cheaper than the hashing of `contains_key`.
+    let has_parent = headers.keys().any(|name| name.as_str() == "traceparent");
+    let client = has_parent
         .then(|| TraceContextPropagator::new().extract(&Headers(headers)))
         .filter(|client| client.span().span_context().is_valid());
     let is_sampled = match &client {

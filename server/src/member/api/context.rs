@@ -409,7 +409,7 @@ impl Context {
         mut step: impl FnMut(&mut R, &dyn mvcc::Rows) -> T + Send + 'static,
     ) -> Result<(R, T), Status> {
         // Otherwise all waiting calls would read their rows before the thread could close their connection.
-        if CallMemory::current().account().is_evicted() {
+        if CallMemory::with_current_account(|account| account.is_evicted()) {
             return Err(Refusal::TOO_MANY_REQUESTS.into());
         }
         let cached = CachedRows::new(self.shared.handle.rows().as_ref());

@@ -68,10 +68,14 @@ impl KvService {
             |rights: Rights<'_>| request::may_read(rights, &request.key, &request.range_end);
         let pin = || self.context.pin(request.revision);
         let pin = self.begin_read(caller, request.serializable, check, pin).await?;
-        let started = Instant::now();
-        let reply = async { self.range_of_view(caller, request, pin?).await }.await;
+        let started = stages::stage_began();
+        let reply = match pin {
+            Ok(pin) => self.range_of_view(caller, request, pin).await,
+            Err(status) => Err(status),
+        };
+        let ended = stages::begin(Stage::Response);
         self.context.count_reads(1);
-        self.context.timers().range_alone.observe(started, reply.is_ok());
+        self.context.timers().range_alone.observe_time(ended - started, reply.is_ok());
         reply
     }
 
@@ -176,11 +180,13 @@ impl KvService {
         caller: &Caller,
         request: RangeRequest,
     ) -> Result<RangeResponse, Status> {
-        let started = Instant::now();
+        let started = stages::stage_began();
         stages::describe(|| attributes::of_range(&request));
         let operations = Operations::of_range(&request);
         let reply = self.read_range(caller, request).await;
-        self.context.timers().range.observe(started, reply.is_ok());
+        // A range that has succeeded has just begun its response.
+        let ended = if reply.is_ok() { stages::stage_began() } else { Instant::now() };
+        self.context.timers().range.observe_time(ended - started, reply.is_ok());
         let reply = reply?;
         stages::describe(|| attributes::of_response(reply.header, Some(reply.count)));
         operations.complete(&reply, caller);

@@ -272,7 +272,7 @@ impl<'a> RowReader<'a> {
         loop {
             let (kvs, is_last);
             (source, kvs, is_last) = self.context.next_rows(source, &pin).await?;
-            CallMemory::current().add_rows(&kvs);
+            CallMemory::with_current(|memory| memory.add_rows(&kvs));
             if all.is_empty() {
                 all = kvs
             } else {

@@ -1,7 +1,7 @@
 //! Histograms of request durations: `etcd_server_request_duration_seconds` and
 //! `etcd_server_range_duration_seconds`.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::request::Command;
 use crate::telemetry::{Histogram, HistogramVec, Metrics};
@@ -20,8 +20,12 @@ impl Timer {
     }
 
     pub(super) fn observe(&self, started: Instant, succeeded: bool) {
+        self.observe_time(started.elapsed(), succeeded);
+    }
+
+    pub(super) fn observe_time(&self, time: Duration, succeeded: bool) {
         let histogram = if succeeded { &self.succeeded } else { &self.failed };
-        histogram.observe(started.elapsed().as_secs_f64());
+        histogram.observe(time.as_secs_f64());
     }
 }
 

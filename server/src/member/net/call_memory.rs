@@ -51,13 +51,23 @@ impl CallMemory {
         CALL.try_with(Self::clone).unwrap_or_default()
     }
 
+    /// Looks at the memory of the current call. Unlike [`CallMemory::current`], this changes no reference count.
+    pub(crate) fn with_current<T>(look: impl Fn(&Self) -> T) -> T {
+        CALL.try_with(&look).unwrap_or_else(|_| look(&Self::default()))
+    }
+
+    /// Looks at the account of the current call. `look` must not use the call's memory, which is locked.
+    pub(crate) fn with_current_account<T>(look: impl Fn(&Account) -> T) -> T {
+        Self::with_current(|memory| look(memory.0.lock().held.account()))
+    }
+
     pub(crate) fn account(&self) -> Account {
         self.0.lock().held.account().clone()
     }
 
     /// Runs `answer` as a part of this call.
-    pub(crate) async fn scope<T>(&self, answer: impl Future<Output = T>) -> T {
-        CALL.scope(self.clone(), answer).await
+    pub(crate) fn scope<F: Future>(&self, answer: F) -> impl Future<Output = F::Output> + use<F> {
+        CALL.scope(self.clone(), answer)
     }
 
     /// Polls the body of the reply as a part of this call.

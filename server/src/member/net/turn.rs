@@ -184,12 +184,14 @@ pub(crate) fn fit_read_turn(bytes: usize) {
 
 /// Returns whether the current call may hold `bytes` of rows at once: they need no turn, or have one now.
 pub(crate) fn try_read_turn(bytes: usize) -> bool {
-    let memory = CallMemory::current();
-    let account = memory.account();
     // A client that pipelines small reads would otherwise fill its socket with them.
-    if bytes <= account.small_bytes() && !account.is_held_back() {
+    let needs_no_turn =
+        |account: &Account| bytes <= account.small_bytes() && !account.is_held_back();
+    if CallMemory::with_current_account(needs_no_turn) {
         return true;
     }
+    let memory = CallMemory::current();
+    let account = memory.account();
     let turn = (!account.is_held_back()).then(|| Turn::try_take(&account, Pool::Read, bytes));
     let Some(turn) = turn.flatten() else { return false };
     memory.set_turn(Some(Arc::new(turn)));

@@ -454,6 +454,17 @@ impl Budget {
 
     /// Begins the waiting turns that fit, and publishes the [`Pressure`] that remains.
     pub(super) fn grant_turns(&mut self) {
+        // Each request changes the budget several times, and usually no response waits.
+        if self.pools.has_waiters() {
+            self.grant_waiting_turns();
+        }
+        let is_for_probes = self.usual_bytes.is_some();
+        if !is_for_probes {
+            self.publish_pressure();
+        }
+    }
+
+    fn grant_waiting_turns(&mut self) {
         for pool in Pool::ALL {
             while let Some(bytes) = self.pools.waiting[pool as usize].next_cost()
                 && self.fits(pool, bytes as usize)
@@ -463,10 +474,6 @@ impl Budget {
             }
         }
         self.fill_lanes();
-        let is_for_probes = self.usual_bytes.is_some();
-        if !is_for_probes {
-            self.publish_pressure();
-        }
     }
 
     /// Begins the turn `number` ahead of the queue of the read pool. Does nothing if that turn no longer waits.
