@@ -42,28 +42,56 @@ impl Shape {
         self.lead(target, usize::MAX).await
     }
 
+    /// Returns URLs that lead to two servers over one such link. All connections share the rate of each direction, whichever
+    /// server has opened them: etcd's leader sends its entries on connections that the follower has opened.
+    pub async fn link(self, first: SocketAddr, second: SocketAddr) -> anyhow::Result<[String; 2]> {
+        let [to_first, to_second] = self.both_directions();
+        let first_url = lead_over([to_first.clone(), to_second.clone()], first).await?;
+        Ok([first_url, lead_over([to_second, to_first], second).await?])
+    }
+
+    fn both_directions(self) -> [Link; 2] {
+        [(); 2].map(|()| Link::new(watch::channel(self).1))
+    }
+
     async fn lead(self, target: SocketAddr, connections_max: usize) -> anyhow::Result<String> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}", listener.local_addr()?);
-        let forward = async move |from, to| {
-            let link = Link::new(watch::channel(self).1);
-            link.forward(from, to, || std::future::ready(Ok(()))).await
-        };
         tokio::spawn(async move {
             for _ in 0..connections_max {
                 let Ok((client, _)) = listener.accept().await else { return };
-                tokio::spawn(async move {
-                    let (from_client, to_client) = client.into_split();
-                    let (from_server, to_server) = TcpStream::connect(target).await?.into_split();
-                    tokio::try_join!(
-                        forward(from_client, to_server),
-                        forward(from_server, to_client)
-                    )
-                });
+                tokio::spawn(forward_both_ways(self.both_directions(), client, target));
             }
         });
         Ok(url)
     }
+}
+
+/// Returns a URL that leads to `target`, over the first link, and back over the second.
+async fn lead_over(links: [Link; 2], target: SocketAddr) -> anyhow::Result<String> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let url = format!("http://{}", listener.local_addr()?);
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(forward_both_ways(links.clone(), client, target));
+        }
+    });
+    Ok(url)
+}
+
+async fn forward_both_ways(
+    [there, back]: [Link; 2],
+    client: TcpStream,
+    target: SocketAddr,
+) -> anyhow::Result<()> {
+    let (from_client, to_client) = client.into_split();
+    let (from_server, to_server) = TcpStream::connect(target).await?.into_split();
+    let never_cut = || std::future::ready(Ok(()));
+    tokio::try_join!(
+        there.forward(from_client, to_server, never_cut),
+        back.forward(from_server, to_client, never_cut)
+    )?;
+    Ok(())
 }
 
 /// One direction between two members. Clones share the rate.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::{
-    MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, RangeRequest,
+    MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, RangeRequest,
 };
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -46,11 +46,17 @@ pub(in crate::compare) fn catch_up(
     let ports = Ports::free()?;
 
     let relay = new_runtime()?;
-    let peer_url = relay.block_on(SLOW_LINK.lead_all_to(([127, 0, 0, 1], ports.peer).into()))?;
+    let leader_address = store.server().peer_url().trim_start_matches("http://").parse()?;
+    let link = SLOW_LINK.link(leader_address, ([127, 0, 0, 1], ports.peer).into());
+    let [leader_peer_url, peer_url] = relay.block_on(link)?;
     let (_relay_guard, relay_ended) = tokio::sync::oneshot::channel::<()>();
     std::thread::spawn(move || relay.block_on(relay_ended));
 
     let url = store.server().url();
+    let id = store.cluster.status(0)?.leader;
+    let update = MemberUpdateRequest { id, peer_ur_ls: vec![leader_peer_url] };
+    change_members(&url, async |client| client.member_update(update.clone()).await)?;
+
     let (time_s, updated) = store.update_during(Pace::PerSecond(UPDATES_PER_S), || {
         let newcomer = Newcomer { program: &program, ports, peer_url, disk: None };
         Ok(newcomer.join(&url)?.time.as_secs_f64())
