@@ -11,6 +11,7 @@ jobs:
       fail-fast: false
       matrix:
         # Each step of `.ci/full` that runs without the lab, which needs cgroup v1. One runner lacks the time and the disk for all.
+        # `ci.yml` runs the step `rest`.
         step: [advisories, variants, threads, optimized, fresh, clients, outside, objects, accidents, stores, alerts, gitops, guest, rehearse, mutants, upgrade, operator, newest, release, publish, install, minimal, macos, portable, fuzz]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
@@ -34,3 +35,10 @@ jobs:
       - run: .ci/full "$STEP"
         env:
           STEP: ${{ matrix.step }}
+      - name: Keep the history of a failed scenario, whose faults no rerun would draw again
+        if: failure() && matrix.step == 'outside'
+        uses: actions/upload-artifact@v6
+        with:
+          name: outside
+          path: target/outside
+          overwrite: true

@@ -5,7 +5,8 @@
   robustness   etcd's checks of linearizability and watches under kills, network faults and replaced members
   kubernetes   the storage tests of k8s.io/apiserver: etcd3, cacher and the generic registry
 
-left-out.toml gives the reason for each test that does not run. Needs Go, `unshare`, `ip`, and root or user namespaces.
+left-out.toml gives the reason for each test that does not run. Needs Python 3.11, Go, `unshare`, `ip`, and root or
+user namespaces.
 Exits with 1 if a test failed or a suite tested nothing, and with 2 if the tests could not start.
 """
 
@@ -142,6 +143,11 @@ def summary(suite: str, verdicts: list[Verdict], left_out: int, seconds: float) 
     return "\n".join(lines)
 
 
+def packages_without_a_pass(tests: list[Test], verdicts: list[Verdict]) -> list[str]:
+    passed = {test.package for test, verdict in zip(tests, verdicts, strict=True) if verdict.outcome is Outcome.PASSED}
+    return sorted({test.package for test in tests} - passed)
+
+
 def check_needs() -> None:
     os.environ["PATH"] += ":/usr/sbin:/sbin"
     for tool, package in {"go": "Go 1.26 or newer", "unshare": "util-linux", "ip": "iproute2"}.items():
@@ -198,6 +204,11 @@ async def run_suites(options: argparse.Namespace, binaries: Path) -> bool:
         summaries.append(summary(suite, verdicts, len(tests) - len(runnable), time.monotonic() - started))
         outcomes = {verdict.outcome for verdict in verdicts}
         is_success &= Outcome.PASSED in outcomes and Outcome.FAILED not in outcomes
+        if not options.run.pattern:
+            # If a package of Kubernetes stopped using our launcher, all its tests would pass without the server.
+            for package in packages_without_a_pass(runnable * options.rounds, verdicts):
+                summaries.append(f"    FAILED: no test of the package {package} has passed on the server")
+                is_success = False
     print("", *summaries, f"reasons for skipped and left-out tests: {EXCEPTIONS_FILE}", f"logs: {logs}", sep="\n")
     return is_success
 

@@ -4,12 +4,12 @@ import unittest
 from pathlib import Path
 
 from suites import Test
-from verdicts import STARTED_SERVER, Exceptions, Outcome, read_verdict
+from verdicts import STARTED_SERVER, VALIDATED_WATCHES, Exceptions, Outcome, read_verdict
 
 
 def outcome(name: str, *lines: str, exit_code: int = 0) -> Outcome:
     package, go_name = name.split("/", 1)
-    suite = "common" if package == "common" else "kubernetes"
+    suite = package if package in ("common", "robustness") else "kubernetes"
     test = Test(suite, package, go_name, command=(), source=Path())
     return read_verdict(test, "\n".join(lines), exit_code, Exceptions()).outcome
 
@@ -35,3 +35,8 @@ class Verdicts(unittest.TestCase):
         passed = "--- PASS: TestA (0.10s)"
         self.assertEqual(outcome("cacher/TestA", passed), Outcome.SERVERLESS)
         self.assertEqual(outcome("cacher/TestA", STARTED_SERVER, passed), Outcome.PASSED)
+
+    def test_scenario_that_has_not_validated_its_watches_fails(self) -> None:
+        passed = "--- PASS: TestA (0.10s)"
+        self.assertEqual(outcome("robustness/TestA", passed), Outcome.FAILED)
+        self.assertEqual(outcome("robustness/TestA", VALIDATED_WATCHES, passed), Outcome.PASSED)

@@ -13,6 +13,8 @@ EXCEPTIONS_FILE = HERE / "left-out.toml"
 GO_RESULT = re.compile(r"--- (PASS|FAIL|SKIP): (\S+) \([0-9.]+s\)$", re.MULTILINE)
 # `testserver/launcher.go` logs this line.
 STARTED_SERVER = "started the server under test"
+# `robustness` logs this line. It reads the members' WAL for that check, and passes without it if it finds no request there.
+VALIDATED_WATCHES = "Watch validation success"
 
 
 class Outcome(Enum):
@@ -66,6 +68,8 @@ def read_verdict(test: Test, output: str, exit_code: int, exceptions: Exceptions
     # Go reports a test as passed even if all its subtests were skipped.
     if Outcome.PASSED not in cases.values():
         return Verdict(Outcome.SKIPPED, cases)
+    if test.suite == "robustness" and VALIDATED_WATCHES not in output:
+        return Verdict(Outcome.FAILED, cases, "the suite did not validate the watches")
     if test.suite == "kubernetes" and STARTED_SERVER not in output:
         return Verdict(Outcome.SERVERLESS, {})
     return Verdict(Outcome.PASSED, cases)
