@@ -250,7 +250,7 @@ def main() -> int:
         with tempfile.TemporaryDirectory() as binaries:
             link_binaries(options.server, Path(binaries))
             return 0 if asyncio.run(run_suites(options, Path(binaries))) else 1
-    except (CannotStart, subprocess.CalledProcessError) as error:
+    except (CannotStart, OSError, subprocess.CalledProcessError) as error:
         print(error, file=sys.stderr)
         return 2
     except KeyboardInterrupt:

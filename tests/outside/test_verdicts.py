@@ -4,7 +4,13 @@ import unittest
 from pathlib import Path
 
 from suites import Test
-from verdicts import STARTED_SERVER, VALIDATED_WATCHES, Exceptions, Outcome, read_verdict
+from verdicts import (
+    STARTED_SERVER,
+    VALIDATED_WATCHES,
+    Exceptions,
+    Outcome,
+    read_verdict,
+)
 
 
 def outcome(name: str, *lines: str, exit_code: int = 0) -> Outcome:
