@@ -109,7 +109,7 @@ pub enum Group {
     PodsCatchUp,
     /// 15 minutes of those updates in a container of 4 GiB, and a start after a kill; needs root
     PodsSustained,
-    /// Those updates while the leader is killed and replaced; needs --members 3
+    /// Time and failed updates of those Pods while the leader is killed and replaced; needs --members 3
     PodsReplacement,
 }
 

@@ -24,6 +24,11 @@ runs:
   # At 10 GB, each compaction of etcd takes minutes.
   10-gb: { groups: [Growth], members: 1, objects: 3000000, is_alone: true }
   10m-keys: { groups: [Growth], members: 1, objects: 10000000, object_bytes: 256, is_alone: true }
+  pods: { groups: [Pods], members: 1, objects: 333000, pairs_max: 1 }
+  pods-uncompressed: { groups: [PodsUncompressed], members: 1, objects: 100000, pairs_max: 1 }
+  pods-catch-up: { groups: [PodsCatchUp], members: 1, objects: 33000, pairs_max: 1 }
+  pods-replacement: { groups: [PodsReplacement], members: 3, objects: 100000, pairs_max: 1 }
+  pods-sustained: { groups: [PodsSustained], members: 1, objects: 1000000, is_alone: true }
 
 # Each row has a label, a run, a figure and its unit. Tables with one heading stand in their order on the page.
 tables:
@@ -95,6 +100,44 @@ tables:
       - ["mix: memory", mix_memory_mib, MiB]
       - ["start after `kill -9`", compacted_start, s]
       - [uncached list of 500, cold_list, ms]
+  - heading: Kubernetes' largest clusters
+    ratios:
+      - [state store with compression, pods, pods_store, MiB]
+      - [p99 of an update, pods, pods_p99, ms]
+      - [CPU per update, pods, pods_cpu, µs]
+      - [bytes written per update, pods, pods_written, KB]
+      - [peak of anonymous memory, pods, pods_memory, MiB]
+      - [CPU per page of 500 Pods, pods, pods_list_cpu, ms]
+      - [p99 of an update during a compaction of uncached rows, pods, pods_compaction_p99, ms]
+      - [time of that compaction, pods, pods_compaction_time, s]
+      - ["time of 10,000 updates from 64 clients", pods, pods_flood_time, s]
+      - [p99 of the watcher's lag meanwhile, pods, pods_watcher_p99, ms]
+      - [time of a backup of the Pods, pods, pods_backup, s]
+      - [time of its restore, pods, pods_restore, s]
+  - heading: Kubernetes' largest clusters
+    ratios:
+      - [state store without compression, pods-uncompressed, plain_pods_store, MiB]
+      - ["state store of encrypted Pods, with compression", pods-uncompressed, encrypted_pods_store, MiB]
+      - [CPU per update of encrypted Pods, pods-uncompressed, encrypted_pods_cpu, µs]
+  - heading: Kubernetes' largest clusters
+    ratios:
+      - ["catch-up of a new member with 1 GB, over a link of 20 MB/s", pods-catch-up, pods_catch_up, s]
+      - [catch-up of a killed leader's replacement with 3 GB, pods-replacement, replacement_time, s]
+      - [failed updates from the kill to the replacement, pods-replacement, replacement_failed, ""]
+      - [longest update meanwhile, pods-replacement, replacement_longest, ms]
+  - heading: Kubernetes' largest clusters
+    columns: [[Quorate, pods-sustained, ours]]
+    values:
+      - [failed updates, sustained_failed, ""]
+      - [p99 of an update, sustained_p99, ms]
+      - [longest update, sustained_longest, ms]
+      - [p99 of the watcher's lag, sustained_watcher_p99, ms]
+      - [longest compaction, sustained_compaction, s]
+      - [state store after 5 minutes, sustained_store_5, MiB]
+      - [state store after 10 minutes, sustained_store_10, MiB]
+      - [state store after 15 minutes, sustained_store_15, MiB]
+      - [peak of anonymous memory, sustained_memory, MiB]
+      - ["time from `kill -9` to the first read", sustained_start, s]
   - heading: A store like a cluster's
     ratios:
       - &backup [time of a backup, objects, backup_time, s]
