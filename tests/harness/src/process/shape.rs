@@ -6,6 +6,7 @@
 //!
 //! A transmitted slice arrives half a round trip later. Many slices travel at once, so the delay does not limit the rate.
 
+use std::iter::{once, repeat, repeat_with};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,46 +35,38 @@ pub struct Shape {
 impl Shape {
     /// Returns a URL that leads one connection to `target` over such a network. A task of the current runtime forwards it.
     pub async fn lead_to(self, target: SocketAddr) -> anyhow::Result<String> {
-        self.lead(target, 1).await
+        lead(once(self.both_directions()), target).await
     }
 
     /// As [`Shape::lead_to`], for any number of connections. Each connection has the whole rate.
     pub async fn lead_all_to(self, target: SocketAddr) -> anyhow::Result<String> {
-        self.lead(target, usize::MAX).await
+        lead(repeat_with(move || self.both_directions()), target).await
     }
 
     /// Returns URLs that lead to two servers over one such link. All connections share the rate of each direction, whichever
     /// server has opened them: etcd's leader sends its entries on connections that the follower has opened.
     pub async fn link(self, first: SocketAddr, second: SocketAddr) -> anyhow::Result<[String; 2]> {
         let [to_first, to_second] = self.both_directions();
-        let first_url = lead_over([to_first.clone(), to_second.clone()], first).await?;
-        Ok([first_url, lead_over([to_second, to_first], second).await?])
+        let first_url = lead(repeat([to_first.clone(), to_second.clone()]), first).await?;
+        Ok([first_url, lead(repeat([to_second, to_first]), second).await?])
     }
 
     fn both_directions(self) -> [Link; 2] {
         [(); 2].map(|()| Link::new(watch::channel(self).1))
     }
-
-    async fn lead(self, target: SocketAddr, connections_max: usize) -> anyhow::Result<String> {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let url = format!("http://{}", listener.local_addr()?);
-        tokio::spawn(async move {
-            for _ in 0..connections_max {
-                let Ok((client, _)) = listener.accept().await else { return };
-                tokio::spawn(forward_both_ways(self.both_directions(), client, target));
-            }
-        });
-        Ok(url)
-    }
 }
 
-/// Returns a URL that leads to `target`, over the first link, and back over the second.
-async fn lead_over(links: [Link; 2], target: SocketAddr) -> anyhow::Result<String> {
+/// Returns a URL that leads to `target`. `links` gives each connection its link there, and its link back.
+async fn lead(
+    links: impl Iterator<Item = [Link; 2]> + Send + 'static,
+    target: SocketAddr,
+) -> anyhow::Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("http://{}", listener.local_addr()?);
     tokio::spawn(async move {
-        while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(forward_both_ways(links.clone(), client, target));
+        for links in links {
+            let Ok((client, _)) = listener.accept().await else { return };
+            tokio::spawn(forward_both_ways(links, client, target));
         }
     });
     Ok(url)
