@@ -19,6 +19,8 @@ pub struct Habits {
     /// These objects lie in Glacier: they are listed and have a size, but no download works.
     pub offline: BTreeSet<String>,
     pub unreadable: BTreeSet<String>,
+    /// The next download under this prefix begins an outage: it sets [`Bucket::is_down`], and is denied.
+    pub outage_from_download: Option<String>,
     pub unwritable: BTreeSet<String>,
     pub undeletable: BTreeSet<String>,
     /// The bucket fails this number of writes to each name, without effect, and with an error that no client retries.
@@ -133,6 +135,12 @@ impl Bucket {
         body: Vec<u8>,
         is_conditional: bool,
     ) -> (u16, Bytes) {
+        let is_fatal = |prefix: &mut String| {
+            method == "GET" && target.starts_with(&format!("/bucket/{prefix}"))
+        };
+        if self.habits.lock().outage_from_download.take_if(is_fatal).is_some() {
+            self.is_down.store(true, Ordering::SeqCst);
+        }
         if self.is_down.load(Ordering::SeqCst) {
             return (403, "the bucket is down".into());
         }

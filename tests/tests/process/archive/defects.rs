@@ -1,6 +1,9 @@
 //! Corrupt objects are reported, and cost no intact base.
 
+use std::sync::atomic::Ordering;
+
 use anyhow::{Context as _, ensure};
+use quorate_harness::bucket::Bucket;
 use quorate_harness::process::Ports;
 use serde_json::Value;
 
@@ -147,4 +150,36 @@ fn corrupt_link_keeps_its_history() -> Outcome {
     let notes = format!("{:?}", it.files("notes")?);
     assert!(!notes.contains("/delete-") && !notes.contains("/base-"), "{notes}");
     it.verify()
+}
+
+#[test]
+fn denied_snapshot_costs_a_new_base_but_an_outage_does_not() -> Outcome {
+    let bucket = Bucket::start()?;
+    let mut it = Fixture::start(&quorate())?;
+    it.archive = "s3://bucket/archive".to_owned();
+    it.variables = bucket.variables();
+    let archiver = it.followed()?;
+    let wait_for_log = |text: &str| {
+        eventually(|| archiver.log().contains(text).then_some(()).context(text.to_owned()))
+    };
+    it.put_archived("a")?;
+    let own_base =
+        bucket.objects.lock().keys().find(|name| name.starts_with("archive/bases/")).cloned();
+
+    // After a save, the archiver's survey reads a chunk to compare the new snapshot with it. No other client downloads
+    // chunks here, so the outage begins in the middle of a survey. It may fail the last requests of the save.
+    bucket.habits.lock().outage_from_download = Some("archive/chunks/".to_owned());
+    let _ = it.save("s3://bucket/1.db");
+    wait_for_log("the bucket is down")?;
+    bucket.is_down.store(false, Ordering::SeqCst);
+    wait_for_log("the archiver works again")?;
+    assert!(!archiver.log().contains("taking a new base"), "{}", archiver.log());
+
+    // Once the archiver's own base is lost, only the snapshot could stand in for it.
+    bucket.habits.lock().unreadable.insert("1.db".to_owned());
+    bucket.objects.lock().remove(&own_base.context("no base")?);
+    eventually(|| {
+        ensure!(archiver.log().matches("stored a base").count() > 1, "no new base");
+        Ok(())
+    })
 }

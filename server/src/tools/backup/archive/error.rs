@@ -1,5 +1,6 @@
 //! The errors of an archive, and the difference between a defect of one object and a failure of the command.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use crate::storage::backup::ImageError;
@@ -56,6 +57,21 @@ impl ArchiveError {
             self,
             Self::Location(LocationError::Refused { refusal: StoreRefusal::Offline, .. })
         )
+    }
+
+    /// Whether the bucket or the file system has refused a read. The error does not show whether the refusal concerns
+    /// only this object, or all objects, as it does when the credentials have expired.
+    pub(super) fn is_denied(&self) -> bool {
+        match self {
+            Self::Location(LocationError::Refused { refusal, .. }) => {
+                *refusal == StoreRefusal::Denied
+            }
+            Self::Location(LocationError::File { action: "read", error, .. }) => {
+                error.kind() == ErrorKind::PermissionDenied
+                    || error.raw_os_error() == Some(libc::EIO)
+            }
+            _ => false,
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::error::ArchiveError;
 use super::format::{End, Seen};
-use super::model::{ANY_BASE, Answer, Graph, Outline, Scope, Segment};
+use super::model::{ANY_BASE, Answer, Defect, Graph, Outline, Scope, Segment};
 use super::reader::Reader;
 use super::store::Archive;
 
@@ -59,6 +59,29 @@ pub(crate) async fn survey(
     {
         return Ok(None);
     }
+
+    // An outage of the whole archive, such as expired credentials, can begin after the listing. Each further read is
+    // then denied, which looks like a defect of that object. The archiver would report defects that do not exist, and
+    // upload a whole new base. So a denial counts only if the archive is readable before and after a second denial.
+    // Repeating is safe, because `inspect` only reads, and a failed survey changes nothing and is tried again.
+    let mut inspection = inspect(archive, own).await?;
+    if inspection.has_denied_object {
+        inspection = inspect(archive, own).await?;
+    }
+    if inspection.has_denied_object {
+        archive.check_writer().await?;
+    }
+    Ok(Some(Box::new(inspection.surveyed)))
+}
+
+struct Inspection {
+    surveyed: Surveyed,
+    /// Whether the result takes an object for unusable because a read of it was denied.
+    has_denied_object: bool,
+}
+
+/// Lists the archive, and reads the objects that the survey's questions need.
+async fn inspect(archive: &Archive, own: Option<Segment>) -> Result<Inspection, ArchiveError> {
     let names = archive.names().await?;
     let seen = names.seen();
     let reader = Reader::of_intact(archive, names).await?;
@@ -66,10 +89,17 @@ pub(crate) async fn survey(
     let is_own_end_safe =
         reader.ask(|graph| own.map_or(Ok(None), |own| graph.is_end_safe(own))).await?;
     let outline = reader.outline().clone();
-    Ok(Some(Box::new(Surveyed { outline, seen, open, is_own_end_safe })))
+    let surveyed = Surveyed { outline, seen, open, is_own_end_safe };
+    Ok(Inspection { surveyed, has_denied_object: reader.graph().has_denied_object() })
 }
 
 impl Graph {
+    fn has_denied_object(&self) -> bool {
+        let of_bases = self.facts.values().filter_map(|facts| facts.defect.as_ref());
+        let mut defects = of_bases.chain(self.defects.values());
+        defects.any(|defect| matches!(defect, Defect::Unreadable(error) if error.is_denied()))
+    }
+
     fn end_of(&self, segment: Segment) -> Option<&End> {
         let id = segment.timeline.id;
         self.ends.iter().find(

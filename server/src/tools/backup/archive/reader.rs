@@ -6,7 +6,6 @@
 
 use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -22,7 +21,7 @@ use super::model::{
     Sighting,
 };
 use super::store::{Archive, READS_IN_FLIGHT};
-use crate::tools::backup::location::{LocationError, Progress, StoreRefusal};
+use crate::tools::backup::location::Progress;
 
 /// A note takes about 100 bytes for each connection and each base.
 const NOTE_BYTES_MAX: u64 = 64 << 20;
@@ -42,15 +41,8 @@ type OpenedBase = (BaseName, Arc<Snapshot>);
 pub(super) fn classify<T>(
     result: Result<T, ArchiveError>,
 ) -> Result<Result<T, Defect>, ArchiveError> {
-    let is_unreadable = |error: &ArchiveError| match error {
-        ArchiveError::Key { .. } => true,
-        ArchiveError::Location(LocationError::Refused { refusal, .. }) => {
-            matches!(refusal, StoreRefusal::Offline | StoreRefusal::Denied)
-        }
-        ArchiveError::Location(LocationError::File { action: "read", error, .. }) => {
-            error.kind() == ErrorKind::PermissionDenied || error.raw_os_error() == Some(libc::EIO)
-        }
-        _ => false,
+    let is_unreadable = |error: &ArchiveError| {
+        matches!(error, ArchiveError::Key { .. }) || error.is_offline() || error.is_denied()
     };
     match result {
         Err(error) if is_unreadable(&error) => Ok(Err(Defect::Unreadable(Arc::new(error)))),
