@@ -116,9 +116,21 @@ run_step() { # NAME
   else
     echo "== $1: FAILED in $((SECONDS - from)) s"
     failed+=("$1")
-    last_words+="== the end of $1"$'\n'$(tail -n 40 "$log" | cut -c -400)$'\n'
+    last_words+="== the end of $1"$'\n'$(tail -n 40 "$log" | cut -c -400)$'\n'$(failed_tests "$log")$'\n'
   fi
   rm "$log"
+}
+
+# Prints the end of the output of the first failed Rust tests, without backtraces. With `--no-fail-fast`, other targets
+# run after them, so the end of a step's log does not say why they failed.
+failed_tests() { # LOG
+  local name
+  sed -n 's/^---- \(.*\) stdout ----$/\1/p' "$1" | sed -n 1,3p | while read -r name; do
+    echo "== the end of $name"
+    awk -v head="---- $name stdout ----" '
+      /^(---- .* stdout ----|failures:)$/ { is_inside = $0 == head; next }
+      is_inside && NF && !/^ +([0-9]+:|at) /' "$1" | tail -n 20 | cut -c -400
+  done
 }
 
 # Reports the result of all steps.
