@@ -22,6 +22,8 @@ pub struct Habits {
     /// The next download under this prefix begins an outage: it sets [`Bucket::is_down`], and is denied.
     pub outage_from_download: Option<String>,
     pub unwritable: BTreeSet<String>,
+    /// The bucket denies this number of the next writes.
+    pub denied_writes: usize,
     pub undeletable: BTreeSet<String>,
     /// The bucket fails this number of writes to each name, without effect, and with an error that no client retries.
     pub failing_writes: BTreeMap<String, usize>,
@@ -159,6 +161,10 @@ impl Bucket {
             completes_upload || (method == "PUT" && !query.contains_key("uploadId"));
         if completes_upload {
             objects.extend(habits.rivals.remove_entry(&name));
+        }
+        if writes_object && habits.denied_writes > 0 {
+            habits.denied_writes -= 1;
+            return error(403, "AccessDenied");
         }
         if writes_object && let Some(count @ 1..) = habits.failing_writes.get_mut(&name) {
             *count -= 1;

@@ -152,19 +152,28 @@ fn corrupt_link_keeps_its_history() -> Outcome {
     it.verify()
 }
 
-#[test]
-fn denied_snapshot_costs_a_new_base_but_an_outage_does_not() -> Outcome {
-    let bucket = Bucket::start()?;
+fn fixture_on(bucket: &Bucket) -> anyhow::Result<Fixture> {
     let mut it = Fixture::start(&quorate())?;
     it.archive = "s3://bucket/archive".to_owned();
     it.variables = bucket.variables();
+    Ok(it)
+}
+
+fn first_object(bucket: &Bucket, prefix: &str) -> anyhow::Result<String> {
+    let name = bucket.objects.lock().keys().find(|name| name.starts_with(prefix)).cloned();
+    name.with_context(|| format!("no object under {prefix}"))
+}
+
+#[test]
+fn denied_snapshot_costs_a_new_base_but_an_outage_does_not() -> Outcome {
+    let bucket = Bucket::start()?;
+    let it = fixture_on(&bucket)?;
     let archiver = it.followed()?;
     let wait_for_log = |text: &str| {
         eventually(|| archiver.log().contains(text).then_some(()).context(text.to_owned()))
     };
     it.put_archived("a")?;
-    let own_base =
-        bucket.objects.lock().keys().find(|name| name.starts_with("archive/bases/")).cloned();
+    let own_base = first_object(&bucket, "archive/bases/")?;
 
     // After a save, the archiver's survey reads a chunk to compare the new snapshot with it. No other client downloads
     // chunks here, so the outage begins in the middle of a survey. It may fail the last requests of the save.
@@ -172,14 +181,41 @@ fn denied_snapshot_costs_a_new_base_but_an_outage_does_not() -> Outcome {
     let _ = it.save("s3://bucket/1.db");
     wait_for_log("the bucket is down")?;
     bucket.is_down.store(false, Ordering::SeqCst);
-    wait_for_log("the archiver works again")?;
+    // Only a survey restores a lost marker, so the interrupted survey has ended when the marker is back.
+    let marker = "archive/quorate-archive";
+    bucket.objects.lock().remove(marker).context("no marker")?;
+    eventually(|| first_object(&bucket, marker))?;
     assert!(!archiver.log().contains("taking a new base"), "{}", archiver.log());
 
-    // Once the archiver's own base is lost, only the snapshot could stand in for it.
-    bucket.habits.lock().unreadable.insert("1.db".to_owned());
-    bucket.objects.lock().remove(&own_base.context("no base")?);
+    // Once the archiver's own base is lost, only the snapshots could stand in for it.
+    it.save("s3://bucket/2.db")?;
+    bucket.habits.lock().unreadable = ["1.db".to_owned(), "2.db".to_owned()].into();
+    bucket.objects.lock().remove(&own_base);
     eventually(|| {
         ensure!(archiver.log().matches("stored a base").count() > 1, "no new base");
         Ok(())
     })
+}
+
+#[test]
+fn deletion_announces_its_victims_after_a_passing_denial() -> Outcome {
+    let bucket = Bucket::start()?;
+    let it = fixture_on(&bucket)?;
+    for snapshot in ["s3://bucket/1.db", "s3://bucket/2.db"] {
+        it.put("key", snapshot)?;
+        it.save(snapshot)?;
+    }
+    // The lock stops the command at the snapshot, so that its announcement stays to be seen.
+    bucket.habits.lock().undeletable.insert("1.db".to_owned());
+    bucket.habits.lock().denied_writes = 1;
+    let delete = ["delete", "s3://bucket/1.db", "--archive", &it.archive];
+    assert_fails(&mut it.command(&delete), &["locked"])?;
+    first_object(&bucket, "archive/notes/delete-")?;
+
+    // Credentials that may delete but never write still work.
+    bucket.habits.lock().undeletable.clear();
+    bucket.habits.lock().denied_writes = usize::MAX;
+    it.delete("s3://bucket/1.db")?;
+    assert!(first_object(&bucket, "1.db").is_err());
+    it.verify()
 }

@@ -59,8 +59,8 @@ impl ArchiveError {
         )
     }
 
-    /// Whether the bucket or the file system has refused a read. The error does not show whether the refusal concerns
-    /// only this object, or all objects, as it does when the credentials have expired.
+    /// Whether a bucket has denied a request, or a file system a read. The error does not show whether the denial
+    /// concerns only this request, or all requests, as it does when the credentials have expired.
     pub(super) fn is_denied(&self) -> bool {
         match self {
             Self::Location(LocationError::Refused { refusal, .. }) => {

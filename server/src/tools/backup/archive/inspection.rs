@@ -61,8 +61,8 @@ pub(crate) async fn survey(
     }
 
     // An outage of the whole archive, such as expired credentials, can begin after the listing. Each further read is
-    // then denied, which looks like a defect of that object. The archiver would report defects that do not exist, and
-    // upload a whole new base. So a denial counts only if the archive is readable before and after a second denial.
+    // then denied, which looks like a defect of that object. The archiver would omit restorable ranges, and upload a
+    // whole new base. So after a denial, inspect again. If that meets a denial too, check that the marker is readable.
     // Repeating is safe, because `inspect` only reads, and a failed survey changes nothing and is tried again.
     let mut inspection = inspect(archive, own).await?;
     if inspection.has_denied_object {

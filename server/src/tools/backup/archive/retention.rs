@@ -414,7 +414,15 @@ async fn links_to(reader: &Reader<'_>, relative: &str) -> Result<BTreeSet<BaseNa
 /// Returns false if the target takes no writes.
 async fn announce(archive: &Archive, notes: &[Note]) -> Result<bool, ArchiveError> {
     for note in notes {
-        match archive.add_note(note).await {
+        let mut added = archive.add_note(note).await;
+        // Going on without an announcement is safe only if concurrent deletions cannot announce either. After a short
+        // outage they can, and one of them could rely on this command's snapshot while this command relies on theirs.
+        // So believe a denial only if the target then serves a read, and denies the write again.
+        if added.as_ref().is_err_and(ArchiveError::is_denied) {
+            archive.is_encrypted().await?;
+            added = archive.add_note(note).await;
+        }
+        match added {
             Err(ArchiveError::Location(error)) if takes_no_writes(&error) => return Ok(false),
             added => added?,
         }
