@@ -181,7 +181,7 @@ fn denied_snapshot_costs_a_new_base_but_an_outage_does_not() -> Outcome {
     let _ = it.save("s3://bucket/1.db");
     wait_for_log("the bucket is down")?;
     bucket.is_down.store(false, Ordering::SeqCst);
-    // Only a survey restores a lost marker, so the interrupted survey has ended when the marker is back.
+    // The next survey restores a lost marker, so the interrupted survey has ended when the marker is back.
     let marker = "archive/quorate-archive";
     bucket.objects.lock().remove(marker).context("no marker")?;
     eventually(|| first_object(&bucket, marker))?;
