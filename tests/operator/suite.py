@@ -745,8 +745,8 @@ GROUPS = [
     # These allow no request to time out, so few pods start beside them.
     ["rotate", "orphans"],
     # `Suite.load` writes without a pause. On two cores that leaves a member of another cluster 2 to 5 % of a core, and
-    # an etcdctl there times out. So a scenario with such a load runs alone, or in this group, which runs no etcdctl.
-    ["scale", "repair", "roll"],
+    # its requests time out. So a scenario with such a load runs alone.
+    ["scale"], ["repair"], ["roll"],
     [
         "common_metadata", "password_users",
         "users", "passwords", "own_secrets", "cert_manager", "locked_out", "adopt_secured",
