@@ -24,7 +24,7 @@ const ABORTED_PERCENT_MAX: u64 = 2;
 const SWEEP_ABORTS_PER_10_000_MAX: u64 = 15;
 /// The further aborts that a small batch may have by chance.
 const SWEEP_ABORTS_SPARE: u64 = 5;
-/// A seed takes seconds, but CI runs an unoptimized build at the lowest priority.
+/// A seed takes seconds, but CI runs an unoptimized build.
 const SEED_TIME_MAX: Duration = Duration::from_secs(20 * 60);
 
 const SWEEP_OPTION: &str = " --sweep";
