@@ -169,9 +169,6 @@ fn denied_snapshot_costs_a_new_base_but_an_outage_does_not() -> Outcome {
     let bucket = Bucket::start()?;
     let it = fixture_on(&bucket)?;
     let archiver = it.followed()?;
-    let wait_for_log = |text: &str| {
-        eventually(|| archiver.log().contains(text).then_some(()).context(text.to_owned()))
-    };
     it.put_archived("a")?;
     let own_base = first_object(&bucket, "archive/bases/")?;
 
@@ -179,7 +176,7 @@ fn denied_snapshot_costs_a_new_base_but_an_outage_does_not() -> Outcome {
     // chunks here, so the outage begins in the middle of a survey. It may fail the last requests of the save.
     bucket.habits.lock().outage_from_download = Some("archive/chunks/".to_owned());
     let _ = it.save("s3://bucket/1.db");
-    wait_for_log("the bucket is down")?;
+    archiver.wait_for_log("the bucket is down")?;
     bucket.is_down.store(false, Ordering::SeqCst);
     // The next survey restores a lost marker, so the interrupted survey has ended when the marker is back.
     let marker = "archive/quorate-archive";

@@ -48,6 +48,12 @@ impl Archiver {
         std::fs::read_to_string(self.log.path()).unwrap_or_default()
     }
 
+    pub(crate) fn wait_for_log(&self, text: &str) -> Result<()> {
+        eventually(|| {
+            self.log().contains(text).then_some(()).with_context(|| format!("no log has {text:?}"))
+        })
+    }
+
     pub(crate) fn stop(mut self) -> Result<()> {
         kill_process(Pid::from_child(&self.child), Signal::TERM)?;
         let status = wait_until(&mut self.child, DEADLINE)?;
@@ -112,7 +118,7 @@ impl Fixture {
     /// Starts an archiver, and waits until it has a base.
     pub(crate) fn followed(&self) -> Result<Archiver> {
         let archiver = self.follow(&[])?;
-        eventually(|| archiver.log().contains("stored a base").then_some(()).context("no base"))?;
+        archiver.wait_for_log("stored a base")?;
         Ok(archiver)
     }
 

@@ -137,7 +137,7 @@ fn outage_refuses_times_but_keeps_revisions() -> Outcome {
     let resumed = it.wait(|range| range.from_time > stopped.to_time)?;
     assert_eq!(resumed.timeline, stopped.timeline);
     for text in ["resuming a timeline", "the outage leaves a gap"] {
-        eventually(|| restarted.log().contains(text).then_some(()).context(text.to_owned()))?;
+        restarted.wait_for_log(text)?;
     }
 
     it.assert_restores(&["--to-time", &before.to_time], first)?;
@@ -258,7 +258,7 @@ fn compaction_leaves_a_reported_gap() -> Outcome {
     let archiver = it.followed()?;
     assert_eq!(it.wait(|_| true)?.from_revision, after);
     for text in ["this gap cannot be restored", &format!(r#""restorable_again_from":{after}"#)] {
-        eventually(|| archiver.log().contains(text).then_some(()).context(text.to_owned()))?;
+        archiver.wait_for_log(text)?;
     }
     let status = succeed(&mut it.command(&["status", &it.archive]))?;
     assert!(status.contains("a compaction overtook the archiver"), "{status}");
