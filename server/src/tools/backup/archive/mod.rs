@@ -50,25 +50,27 @@
 //! Each file uses only the files above it.
 //!
 //! ```text
-//! error       tells a defect of one object from a failure of the command
-//! format/     the names and the bytes of the objects
-//! store       stores, lists and reads objects
-//! base        stores and reads snapshots as bases
-//! model/      the graph of states, and each decision: the order, the planner and the gate
-//! reader      reads the objects that a question to the model needs
-//! point       finds the state that a user asks for
-//! replay      reads the rows of that state
-//! restore     creates a data directory
-//! history     lists revisions
-//! excerpt     reads the history of some keys
-//! verify      reads everything
-//! merge       replaces many small chunks
-//! search      finds the archive of which a snapshot is a base
-//! retention   deletes
-//! tip         decides whether a cluster continues the archive
-//! inspection  the archiver's periodic survey
+//! error         tells a defect of one object from a failure of the command
+//! format/       the names and the bytes of the objects
+//! store         stores, lists and reads objects
+//! base          stores and reads snapshots as bases
+//! model/        the graph of states, and each decision: the order, the planner and the gate
+//! reader        reads the objects that a question to the model needs
+//! point         finds the state that a user asks for
+//! replay        reads the rows of that state
+//! restore       creates a data directory
+//! history       lists revisions
+//! excerpt       reads the history of some keys
+//! verify        reads everything
+//! merge         replaces many small chunks
+//! search        finds the archive of which a snapshot is a base
+//! announcement  tells concurrent deletions about each other
+//! retention     deletes
+//! tip           decides whether a cluster continues the archive
+//! inspection    the archiver's periodic survey
 //! ```
 
+mod announcement;
 mod base;
 mod error;
 mod excerpt;

@@ -7,7 +7,8 @@
 //!
 //! The model's `roots` proposes the victims, and its `gate` approves them. Because another deletion may run at the same
 //! time, the command then announces its victims in notes, lists the archive again, and repeats both steps. It deletes
-//! only the objects that both rounds have approved. `gate` describes the race that this prevents.
+//! only the objects that both rounds have approved. `gate` describes the race that this prevents, and `announcement`
+//! how a command takes part if it cannot write.
 //!
 //! # If the command is killed
 //!
@@ -18,33 +19,22 @@
 //!
 //! An announcement never expires by time, because a command that looks dead may only be slow, and may still delete its
 //! victims. A later deletion removes the announcement once these objects are gone.
-//!
-//! # If the target is full
-//!
-//! A full target accepts no announcement, but deleting is the only way to free it. The same holds for credentials that
-//! may delete but not write. The command then assumes that each older snapshot is being deleted right now, together with
-//! the archiver's bases that expire with it, and relies on none of them. All such commands follow this rule, so a chain
-//! of reliance leads only to newer snapshots, and cannot close into a circle. The last base in the chain has nothing to
-//! rely on. Its deletion needs a copy, which the target does not accept, so that base stays.
-//!
-//! The rule does not protect against a command that can announce, for example because the first command has just freed
-//! some space. Such a command may rely on an older base that the first is about to delete, so the manual warns of this.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
 
+use super::announcement::{Announcement, Rivals, announce, remove_manifest, takes_no_writes};
 use super::error::ArchiveError;
-use super::format::{BaseName, End, Listing, NOTES, Note, OrderName, TimelineId, Victim};
+use super::format::{BaseName, End, NOTES, Note, OrderName, TimelineId, Victim};
 use super::model::{Answer, Defect, Garbage, Graph, Loss, Policy, Victims};
 use super::reader::Reader;
 use super::store::{Archive, MARKER};
-use crate::tools::backup::location::{LocationError, StoreRefusal};
+use crate::tools::backup::location::LocationError;
 
 /// Extra attempts of the second review, for snapshots that other commands save and delete while it runs.
 const SPARE_ATTEMPTS: usize = 5;
-const UNANNOUNCED: &str = "nothing was deleted, because the archive needs this snapshot if another command is deleting \
-                           an older one, and only a write can rule that out; delete the oldest snapshot instead, or \
-                           repeat the command once the target accepts writes";
+const UNCOPIED: &str = "nothing was deleted, because the archive needs this snapshot if another command is deleting an \
+                        older one, and only a write can rule that out; delete the oldest snapshot instead, or repeat \
+                        the command once the target accepts writes";
 
 /// The deletion of a snapshot, and of the objects that may go with it.
 pub(crate) struct Expiry<'a> {
@@ -71,6 +61,8 @@ struct Review {
     warnings: Vec<String>,
     /// The older snapshots for which the history stays, each under the position of its warning.
     older: BTreeMap<usize, String>,
+    /// Whether a copy is needed only if a presumed deletion exists.
+    has_precautionary_copy: bool,
 }
 
 /// The objects that were deleted besides the snapshot.
@@ -96,23 +88,28 @@ impl<'a> Expiry<'a> {
         if links.is_empty() {
             return Self::without_link(&reader, relative).await;
         }
-        let announced = announced_in(&reader.outline().listing.notes, random, &links);
-        let first = review(&reader, &links, &announced, None).await?.garbage;
+        let rivals = Rivals::announced_in(&reader.outline().listing.notes, random, &links);
+        let first = review(&reader, &links, &rivals, None).await?.garbage;
 
         // Announce them, and check them again.
         let notes: Vec<Note> =
             first.victims().iter().map(|victim| Note::Delete(random, victim)).collect();
         let confirmed = async {
-            let is_announced = announce(archive, &notes).await?;
-            let mut expiry =
-                Self::review_again(reader, &first, &links, random, is_announced).await?;
-            match store_copies(archive, &mut expiry.review).await {
-                Err(ArchiveError::Location(error))
-                    if takes_no_writes(&error) && first.copies().is_empty() =>
-                {
-                    Err(ArchiveError::Refused(format!("{UNANNOUNCED} ({error})")))
-                }
-                stored => stored.map(|()| expiry),
+            let Some(refusal) = announce(archive, &notes).await? else {
+                return Self::confirm(reader, &first, &links, random, Announcement::Notes).await;
+            };
+            // A snapshot that stays should keep its manifest, so refuse first if the deletion would need a copy.
+            let rivals = rivals.with_all_older(&[&reader.outline().listing], &links);
+            if !review(&reader, &links, &rivals, None).await?.garbage.copies().is_empty() {
+                return Err(copy_failed(refusal, &first));
+            }
+            remove_manifest(archive, relative, &links).await?;
+            match Self::confirm(reader, &first, &links, random, Announcement::MissingManifest).await
+            {
+                Err(ArchiveError::Refused(reason)) => Err(ArchiveError::Refused(format!(
+                    "{reason}; the snapshot has lost its manifest, so name the archive with --archive from now on"
+                ))),
+                confirmed => confirmed,
             }
         };
         match confirmed.await {
@@ -156,12 +153,27 @@ impl<'a> Expiry<'a> {
         Ok(Self::of_nothing(archive, warnings))
     }
 
+    /// Checks the announced victims of the `first` round again, and stores the copies that they need.
+    async fn confirm(
+        reader: Reader<'a>,
+        first: &Garbage,
+        links: &BTreeSet<BaseName>,
+        random: u32,
+        announcement: Announcement,
+    ) -> Result<Self, ArchiveError> {
+        let mut expiry = Self::review_again(reader, first, links, random, announcement).await?;
+        match store_copies(expiry.archive, &mut expiry.review).await {
+            Err(ArchiveError::Location(error)) => Err(copy_failed(error, first)),
+            stored => stored.map(|()| expiry),
+        }
+    }
+
     async fn review_again(
         mut reader: Reader<'a>,
         first: &Garbage,
         links: &BTreeSet<BaseName>,
         random: u32,
-        is_announced: bool,
+        announcement: Announcement,
     ) -> Result<Self, ArchiveError> {
         let archive = reader.archive;
         // A concurrent deletion can force one repetition by storing a copy of its snapshot, so allow one per snapshot.
@@ -172,21 +184,25 @@ impl<'a> Expiry<'a> {
             // so each of its victims is either announced here, or already missing from the listing below. In the
             // opposite order, this command could see a victim, miss its announcement, and rely on a deleted object.
             let earlier = archive.list(NOTES, "", Note::parse).await?;
-            let mut announced = announced_in(&earlier, random, links);
+            let rivals = Rivals::announced_in(&earlier, random, links);
             reader = reader.list_again().await?;
             let listing = reader.outline().listing.clone();
-            if !is_announced {
-                announced.bases.extend(presumed_victims(&[&first_listing, &listing], links));
-            }
+            let listings = [&first_listing, &listing];
+            let rivals = match announcement {
+                Announcement::Notes => {
+                    rivals.with_missing_manifests(&reader, &listings, links).await?
+                }
+                Announcement::MissingManifest => rivals.with_all_older(&listings, links),
+            };
             let listed = listing.links().filter(|link| links.contains(link)).copied().collect();
-            let review = review(&reader, &listed, &announced, Some(first.victims())).await?;
+            let review = review(&reader, &listed, &rivals, Some(first.victims())).await?;
 
             // A concurrent deletion may have stored a copy of its snapshot and deleted the snapshot after the listing
             // above. The review then saw neither of the two bases, and may have approved the deletion of chunks that
             // the copy needs. So look for such a copy, and review again if one has appeared.
             let known = &listing.bases;
             let is_new_copy = |base: &BaseName| {
-                let mut links = known.iter().chain(&announced.bases).filter(|it| it.is_saved);
+                let mut links = known.iter().chain(rivals.bases()).filter(|base| base.is_saved);
                 !known.contains(base) && links.any(|link| link.copy_in(base.timeline) == *base)
             };
             if !archive.listing().await?.bases.iter().any(is_new_copy) {
@@ -317,7 +333,33 @@ impl<'a> Expiry<'a> {
 
 impl Review {
     /// Proposes and approves the victims for one listing, within the `limit` of an earlier round.
+    ///
+    /// A presumed deletion may not exist. The states of its snapshot then stay, and may need a copy of this command's
+    /// snapshot because the older one is corrupt. So the result must be safe both with and without such deletions.
     fn of(
+        graph: &Graph,
+        links: &BTreeSet<BaseName>,
+        rivals: &Rivals,
+        limit: Option<&Victims>,
+    ) -> Answer<Result<Self, Loss>> {
+        let mut review = match Self::beside(graph, links, &rivals.announced, limit)? {
+            Ok(review) if !rivals.presumed.is_empty() => review,
+            result => return Ok(result),
+        };
+        let mut all = rivals.announced.clone();
+        all.bases.extend(&rivals.presumed);
+        let wary = Self::beside(graph, links, &all, Some(review.garbage.victims()))?;
+        Ok(wary.map(|wary| {
+            review.has_precautionary_copy =
+                !wary.garbage.copies().is_subset(review.garbage.copies());
+            review.ended.retain(|id| wary.ended.contains(id));
+            review.garbage.restrict_to(wary.garbage);
+            review
+        }))
+    }
+
+    /// Makes the review while other commands delete the `announced` objects.
+    fn beside(
         graph: &Graph,
         links: &BTreeSet<BaseName>,
         announced: &Victims,
@@ -380,10 +422,10 @@ impl Review {
 async fn review(
     reader: &Reader<'_>,
     links: &BTreeSet<BaseName>,
-    announced: &Victims,
+    rivals: &Rivals,
     limit: Option<&Victims>,
 ) -> Result<Review, ArchiveError> {
-    match reader.ask(|graph| Review::of(graph, links, announced, limit)).await? {
+    match reader.ask(|graph| Review::of(graph, links, rivals, limit)).await? {
         Ok(review) if limit.is_none() => Ok(review),
         Ok(mut review) => {
             review.warnings.extend(note_defects(reader, links).await);
@@ -420,25 +462,6 @@ async fn links_to(reader: &Reader<'_>, relative: &str) -> Result<BTreeSet<BaseNa
     }
 }
 
-/// Returns false if the target takes no writes.
-async fn announce(archive: &Archive, notes: &[Note]) -> Result<bool, ArchiveError> {
-    for note in notes {
-        let mut added = archive.add_note(note).await;
-        // Going on without an announcement is safe only if concurrent deletions cannot announce either. After a short
-        // outage they can, and one of them could rely on this command's snapshot while this command relies on theirs.
-        // So believe a denial only if the target then serves a read, and denies the write again.
-        if added.as_ref().is_err_and(ArchiveError::is_denied) {
-            archive.is_encrypted().await?;
-            added = archive.add_note(note).await;
-        }
-        match added {
-            Err(ArchiveError::Location(error)) if takes_no_writes(&error) => return Ok(false),
-            added => added?,
-        }
-    }
-    Ok(true)
-}
-
 /// Returns the defects of the other bases. Notes the corrupt bases, so that `status` and the archiver learn of them.
 async fn note_defects(reader: &Reader<'_>, links: &BTreeSet<BaseName>) -> Vec<String> {
     let facts = reader.graph().facts.clone();
@@ -462,59 +485,19 @@ async fn store_copies(archive: &Archive, review: &mut Review) -> Result<(), Arch
         archive.add_base_with(archive.keys_for_copies().await?, &copy, &snapshot).await?;
         drop(snapshot);
         archive.open_base(&copy).await?;
-        review.warnings.push(format!(
-            "no other intact base leads to revision {}, so the archive keeps a copy of the snapshot",
-            link.identity.revision
-        ));
+        let reason = match review.has_precautionary_copy {
+            true => "an older snapshot has no manifest, as during its deletion".to_owned(),
+            false => format!("no other intact base leads to revision {}", link.identity.revision),
+        };
+        review.warnings.push(format!("{reason}, so the archive keeps a copy of the snapshot"));
     }
     Ok(())
 }
 
-/// Returns the victims that other commands have announced.
-///
-/// The result omits the `links` of this command's own snapshot. If two commands delete the same snapshot and a root
-/// needs it, each of them must still be able to plan with that snapshot, so that it stores the copy.
-fn announced_in(notes: &[Note], random: u32, links: &BTreeSet<BaseName>) -> Victims {
-    let mut announced = Victims::default();
-    for note in notes {
-        if let Note::Delete(other, victim) = note
-            && *other != random
-        {
-            announced.add(*victim);
-        }
-    }
-    announced.bases.retain(|base| !links.contains(base));
-    announced
-}
-
-/// Returns the bases that the deletions of all snapshots before `links` could remove without an announcement.
-///
-/// A link counts even if its snapshot is gone, because a deletion removes the snapshot first and the link last. It also
-/// counts if only the first listing has it. A listing is not atomic, so the second one may show a base whose deletion
-/// has since finished, and yet miss the link.
-fn presumed_victims(listings: &[&Listing], links: &BTreeSet<BaseName>) -> BTreeSet<BaseName> {
-    let is_older = |link: &&BaseName| links.iter().all(|own| link.timeline < own.timeline);
-    let older: BTreeSet<BaseName> =
-        listings.iter().flat_map(|listing| listing.links()).filter(is_older).copied().collect();
-    // An archiver's base expires by its rank, or by its time if release 0.2 has saved the snapshot.
-    let may_expire = |base: &&BaseName| {
-        let mut expiring = older.iter().filter(|link| !link.may_be_stale);
-        expiring
-            .any(|link| base.timeline.rank() < link.timeline.rank() || base.time_ms <= link.time_ms)
-    };
-    let bases = listings.iter().flat_map(|listing| &listing.bases).filter(|base| !base.is_saved);
-    bases.filter(may_expire).chain(&older).copied().collect()
-}
-
-/// Whether a target is full, or the credentials may delete but not write.
-fn takes_no_writes(error: &LocationError) -> bool {
-    match error {
-        LocationError::File { error, .. } => {
-            matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
-        }
-        LocationError::Refused { refusal, .. } => {
-            matches!(refusal, StoreRefusal::Denied | StoreRefusal::Full)
-        }
-        _ => false,
+/// Returns the error for a copy that could not be stored. `first` is the result of the first round.
+fn copy_failed(error: LocationError, first: &Garbage) -> ArchiveError {
+    match takes_no_writes(&error) && first.copies().is_empty() {
+        true => ArchiveError::Refused(format!("{UNCOPIED} ({error})")),
+        false => error.into(),
     }
 }

@@ -29,6 +29,11 @@ pub(super) const MANIFEST_BYTES_MAX: u64 = 64 << 10;
 /// A save in Google Cloud Storage may complete its snapshot this long after the manifest.
 const UPLOAD_MS_MAX: i64 = 60 * 1000;
 
+/// Returns the name of a snapshot's manifest.
+pub(crate) fn manifest_of(snapshot: &str) -> String {
+    format!("{snapshot}{SUFFIX}")
+}
+
 /// The facts of a manifest that the stored bytes do not show.
 #[derive(Clone, Debug)]
 pub(crate) struct Manifest {
@@ -177,7 +182,7 @@ impl Location {
         }
         let Some((parent, name)) = self.split() else { return Ok(None) };
         let Ok(folder) = Folder::open_target(&parent) else { return Ok(None) };
-        match folder.get(&format!("{name}{SUFFIX}"), 0, MANIFEST_BYTES_MAX).await {
+        match folder.get(&manifest_of(&name), 0, MANIFEST_BYTES_MAX).await {
             Ok(bytes) => Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok())),
             Err(LocationError::Refused { refusal: StoreRefusal::Denied, .. }) => Ok(None),
             Err(error) => Err(error),
@@ -194,7 +199,7 @@ impl Location {
     pub(crate) async fn named_archive(&self) -> Result<Option<Self>, LocationError> {
         let Some((mut folder, name)) = self.split() else { return Ok(None) };
         let Ok(target) = Folder::open_target(&folder) else { return Ok(None) };
-        let bytes = target.get(&format!("{name}{SUFFIX}"), 0, MANIFEST_BYTES_MAX).await?;
+        let bytes = target.get(&manifest_of(&name), 0, MANIFEST_BYTES_MAX).await?;
         let provenance = bytes.and_then(|bytes| serde_json::from_slice::<Provenance>(&bytes).ok());
         let Some(path) = provenance.and_then(|found| found.archive) else { return Ok(None) };
         for segment in path.split('/') {

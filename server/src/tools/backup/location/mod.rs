@@ -31,7 +31,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 pub(crate) use file::LocalFile;
 use file::sync_folder;
 pub(crate) use folder::{Entries, FileEntry, Folder};
-pub(crate) use manifest::{Manifest, Marks, Provenance, digest_of};
+pub(crate) use manifest::{Manifest, Marks, Provenance, digest_of, manifest_of};
 
 #[cfg(feature = "simulation")]
 use crate::tools::backup::simulation::MemoryPlace;

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::manifest::{MANIFEST_BYTES_MAX, SUFFIX};
+use super::manifest::{MANIFEST_BYTES_MAX, SUFFIX, manifest_of};
 use super::{FileEntry, Folder, Location, LocationError};
 use crate::storage::backup::is_bbolt;
 use crate::tools::backup::encryption::{is_encrypted, is_encrypted_by_quorate};
@@ -64,7 +64,7 @@ impl<'a> Neighbour<'a> {
     /// Returns `None` for a file that is not known to be a snapshot.
     async fn read(folder: &Folder, file: &'a FileEntry) -> Result<Option<Self>, LocationError> {
         let name = file.name.as_str();
-        let manifest = folder.get(&format!("{name}{SUFFIX}"), 0, MANIFEST_BYTES_MAX).await;
+        let manifest = folder.get(&manifest_of(name), 0, MANIFEST_BYTES_MAX).await;
         let manifest = unless_outage(manifest)?.ok().flatten();
         let manifest = manifest.and_then(|json| serde_json::from_slice(&json).ok());
         let manifest: Option<Value> = manifest.filter(|json: &Value| json["sha256"].is_string());

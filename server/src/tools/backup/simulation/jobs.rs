@@ -42,6 +42,8 @@ pub(super) enum Deleter {
     Operator,
     /// The operator's Jobs, with credentials that may not write.
     Unwriting,
+    /// Only every second Job may write, as when the first deletion frees a full target.
+    Mixed,
     /// A person, who omits `--archive`.
     Person,
 }
@@ -250,6 +252,7 @@ impl World<'_> {
         let deleter = match self.draws.pods.u32(..6) {
             0 => Deleter::Unwriting,
             1 => Deleter::Person,
+            2 => Deleter::Mixed,
             _ => Deleter::Operator,
         };
         let locations = [&self.jobs.doomed[..], &self.jobs.saved[start..end]].concat();
@@ -267,19 +270,23 @@ impl World<'_> {
         let shared = self.shared.clone();
         let model = Model::of(&shared);
         self.jobs.retained = Some(Retained::by_retention(&model, &self.jobs.doomed));
-        for location in locations {
+        for (position, location) in locations.into_iter().enumerate() {
             let shared = shared.clone();
             let random = self.draws.steps.u32(..);
             let keyring = self.keyring.clone();
+            let may_write = match deleter {
+                Deleter::Unwriting => false,
+                Deleter::Mixed => position % 2 == 1,
+                Deleter::Operator | Deleter::Person => true,
+            };
             // Without the right to write, a deletion must also fail whenever it needs a copy of its snapshot.
             let is_demanded = model.demands_deletion(&location, &self.jobs.doomed)
-                && (deleter != Deleter::Unwriting
-                    || model.is_outlived(&location, &self.jobs.doomed));
+                && (may_write || model.is_outlived(&location, &self.jobs.doomed));
             self.push(is_demanded, async move {
                 let pod = Pod::new(&shared, Disk::default(), random);
                 let place = &pod.target.join(location.trim_start_matches(TARGET));
                 let mut memory = Memory::new(&shared.store, false);
-                memory.may_write = deleter != Deleter::Unwriting;
+                memory.may_write = may_write;
                 let named = Archive::in_folder(Folder::in_memory(memory), keyring.clone());
                 let (archive, signs) = match deleter {
                     Deleter::Person => (ArchiveChoice::Unnamed, JobSigns::default()),

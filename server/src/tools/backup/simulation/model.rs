@@ -10,8 +10,9 @@ use std::rc::Rc;
 use super::MARKER;
 use super::cluster::{Cluster, State, Users};
 use super::process::Shared;
-use super::store::{Condition, Stored, manifest_of};
+use super::store::{Condition, Stored};
 use crate::tools::backup::archive::{BaseName, Span, TimelineId, time_text};
+use crate::tools::backup::location::manifest_of;
 
 /// The snapshot with which a save or a connection of an archiver begins.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -11,7 +11,7 @@ use super::invariants::{Checked, UNREFUSED, at_once, violation};
 use super::model::{Download, Reading};
 use super::pods::{JobSpec, Pod, text_of};
 use super::process::Shared;
-use super::store::{Requests, TARGET, file_of, manifest_of, pause};
+use super::store::{Requests, TARGET, file_of, pause};
 use super::{OWNER, SAVER};
 use crate::tools::backup::archive::ArchiveError;
 use crate::tools::backup::commands::error::{CommandError, SnapshotError};
@@ -21,6 +21,7 @@ use crate::tools::backup::commands::snapshots::PRIVATE_MODE;
 use crate::tools::backup::commands::{Origin, RunningCluster};
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::hex;
+use crate::tools::backup::location::manifest_of;
 use crate::tools::backup::location::{LocalFile, Location, LocationError, digest_of};
 
 pub(super) const SAVED: &str = "a save reports its own complete snapshot";

@@ -19,11 +19,12 @@
 //! drill, drill-save        starts a second cluster from the target; lets that cluster write and save
 //! delete N..., merge       deletions run at the same time
 //! delete-unwriting N...    the same without the right to write
+//! delete-mixed N...        the same, but every second deletion may write
 //! delete-plain N...        the same without `--archive`
 //! abandon N                kills a deletion just before it deletes its snapshot
 //! binary VERSION           restarts the writers as 0.2, 0.4 or `current`
 //! corrupt, offline, remove followed by `snapshot N`, `link N`, `timeline N`, `base REVISION`, `chunk REVISION`,
-//!                          `note N` or `marker 0`
+//!                          `note N`, `manifest N` or `marker 0`
 //! verify                   also checks `status`, `history`, an undo and each revision
 //! newest R, doubt          a restore gives the cluster's revision R, or refuses
 //! unrelated R              a restore refuses only because the newest state, revision R, comes from no earlier backup
@@ -40,6 +41,7 @@ use super::starts::Start;
 use super::{MARKER, Machine, Outcome, Trace, Violation, World};
 use crate::tools::backup::archive::Target;
 use crate::tools::backup::archiver::Event;
+use crate::tools::backup::location::manifest_of;
 
 const EXPECTED: &str = "a script gets its expected result";
 /// An archiver connects and stores a chunk within this time.
@@ -87,6 +89,7 @@ impl World<'_> {
             ["drill-save"] => self.save_drill(),
             ["delete", ..] => self.delete(&words[1..], Deleter::Operator),
             ["delete-unwriting", ..] => self.delete(&words[1..], Deleter::Unwriting),
+            ["delete-mixed", ..] => self.delete(&words[1..], Deleter::Mixed),
             ["delete-plain", ..] => self.delete(&words[1..], Deleter::Person),
             ["abandon", snapshot] => {
                 self.shared.store.refuses_deletes.set(true);
@@ -184,6 +187,7 @@ impl World<'_> {
         };
         match kind {
             "snapshot" => snapshot,
+            "manifest" => manifest_of(&snapshot),
             "marker" => MARKER.to_owned(),
             "timeline" | "note" => {
                 let prefix = if kind == "note" { "notes/order-" } else { "timelines/" };

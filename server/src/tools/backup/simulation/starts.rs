@@ -16,12 +16,12 @@ use super::pods::{Attempts, JobSpec as _, Pod, text_of};
 use super::readers::{self, Restored};
 use super::restores::{Keys, ResumeJob, UNACCEPTED, backups};
 use super::saves::{SendingMember, Sent, plain_request};
-use super::store::{TARGET, manifest_of};
+use super::store::TARGET;
 use super::{OWNER, SAVER, Violation, World};
 use crate::tools::backup::commands::lineage::{Restore, Successor};
 use crate::tools::backup::commands::resume::dry_run;
 use crate::tools::backup::commands::save::save;
-use crate::tools::backup::location::Folder;
+use crate::tools::backup::location::{Folder, manifest_of};
 use crate::tools::backup::resume::Search;
 use crate::tools::backup::survey::Backup;
 

@@ -17,7 +17,7 @@ use crate::tools::backup::location::upload::{
 };
 use crate::tools::backup::location::{
     Entries, FileEntry, Folder, LocalFile, Location, LocationError, Manifest, Progress, Retries,
-    StoreRefusal, digest_of,
+    StoreRefusal, digest_of, manifest_of,
 };
 use crate::tools::backup::survey::put_once;
 
@@ -113,10 +113,6 @@ pub(super) async fn pause() {
         Poll::Pending
     })
     .await;
-}
-
-pub(super) fn manifest_of(location: &str) -> String {
-    format!("{location}.json")
 }
 
 pub(super) fn file_of(bytes: &[u8]) -> LocalFile {

@@ -105,6 +105,12 @@ impl Garbage {
         &self.copies
     }
 
+    /// Keeps all that `other` keeps too, and stores the copies of both. Each root of either then has its path.
+    pub(crate) fn restrict_to(&mut self, other: Self) {
+        self.victims.restrict_to(&other.victims);
+        self.copies.extend(other.copies);
+    }
+
     /// Keeps the path that begins with a base: the base, and the chunks from its revision on.
     ///
     /// If that base is the snapshot that the user deletes, the timeline gets a copy of the snapshot instead.
