@@ -80,6 +80,9 @@ pub enum LocationError {
     File { action: &'static str, path: PathBuf, error: io::Error },
     #[error("cannot {action} {url}: {reason}")]
     Object { action: &'static str, url: String, reason: String },
+    /// The request was repeated in vain until the stall limit.
+    #[error("cannot {action} {url}: {reason}")]
+    Outage { action: &'static str, url: String, reason: String },
     #[error("cannot {action} {url}: {reason}")]
     Refused { action: &'static str, url: String, reason: String, refusal: StoreRefusal },
     #[error("{0} exists already; snapshots are never overwritten, so give another name")]
@@ -96,17 +99,6 @@ pub enum LocationError {
          `--features object-storage`, or save to a file"
     )]
     Unsupported(String),
-}
-
-impl LocationError {
-    /// Returns whether the request that has just failed was repeated in vain until the stall limit.
-    pub(crate) fn is_outage(&self) -> bool {
-        #[cfg(feature = "object-storage")]
-        let has_stalled = retry::PATIENCE.has_stalled();
-        #[cfg(not(feature = "object-storage"))]
-        let has_stalled = false;
-        has_stalled && matches!(self, Self::Object { .. })
-    }
 }
 
 /// The reason that an object store has given for a failure.

@@ -90,7 +90,7 @@ fn unless_outage<T>(
     result: Result<T, LocationError>,
 ) -> Result<Result<T, LocationError>, LocationError> {
     match result {
-        Err(error) if error.is_outage() => Err(error),
+        Err(error @ LocationError::Outage { .. }) => Err(error),
         result => Ok(result),
     }
 }

@@ -397,6 +397,9 @@ impl Object {
         let reason = self.explain(cause, fallback);
         match refusal(cause) {
             Some(refusal) => LocationError::Refused { action, url, reason, refusal },
+            None if find_cause::<NoProgress>(cause).is_some() => {
+                LocationError::Outage { action, url, reason }
+            }
             None => LocationError::Object { action, url, reason },
         }
     }

@@ -123,11 +123,6 @@ impl Patience {
         stall_limit
     }
 
-    /// Returns whether any server has stalled, and has not responded since.
-    pub(super) fn has_stalled(&self) -> bool {
-        !self.stalled.lock().is_empty()
-    }
-
     pub(super) fn record_stall(&self, server: &str) {
         self.stalled.lock().insert(server.to_owned());
     }
