@@ -53,16 +53,28 @@ impl<'a> Point<'a> {
         cluster: u64,
         is_chosen: bool,
     ) -> Result<(Self, Option<String>), ArchiveError> {
+        let (point, warning) = Self::newest_of(archive, cluster, is_chosen).await?;
+        // The records of a target order the cluster IDs, but a member that has lost its data and started empty keeps
+        // its ID.
+        let origin = point.reader.ask(|graph| graph.refuse_unrelated(point.state, Some(cluster)));
+        match origin.await {
+            Err(ArchiveError::Doubt(doubt)) if is_chosen => {
+                let text = format!("starting from the new cluster, although {doubt}");
+                Ok((point, warning.or(Some(text))))
+            }
+            checked => checked.map(|()| (point, warning)),
+        }
+    }
+
+    /// As [`Point::to_resume`], but also accepts a state that comes from none of the cluster's earlier backups.
+    pub(crate) async fn newest_of(
+        archive: &'a Archive,
+        cluster: u64,
+        is_chosen: bool,
+    ) -> Result<(Self, Option<String>), ArchiveError> {
         let reader = Reader::list(archive).await?;
         let (located, warning) = reader.ask(|graph| graph.locate_start(cluster, is_chosen)).await?;
         Ok((Self::new(&reader, located), warning))
-    }
-
-    /// Refuses this point if its member has lost its data and started empty, and the archive has the earlier history.
-    ///
-    /// The records of a target order the cluster IDs, but such a member keeps its ID.
-    pub(crate) async fn check_origin(&self) -> Result<(), ArchiveError> {
-        self.reader.ask(|graph| graph.refuse_unrelated(self.state, Some(self.cluster()))).await
     }
 
     pub(super) fn new(reader: &Reader<'a>, Located { state, id, notes }: Located) -> Self {

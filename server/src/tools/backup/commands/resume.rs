@@ -334,23 +334,6 @@ impl Source<'_> {
         self.backups.target.join(&self.backup.name)
     }
 
-    /// Returns the newest state of `cluster` in the archive, and a warning if a person's choice has passed a doubt.
-    async fn newest_point<'a>(
-        &self,
-        archive: &'a Archive,
-        cluster: u64,
-    ) -> Result<(Point<'a>, Option<String>), ArchiveError> {
-        let (point, warning) = Point::to_resume(archive, cluster, self.is_chosen).await?;
-        match point.check_origin().await {
-            Ok(()) => Ok((point, warning)),
-            Err(doubt) if self.is_chosen => {
-                let text = format!("starting from the new cluster, although {doubt}");
-                Ok((point, warning.or(Some(text))))
-            }
-            Err(doubt) => Err(doubt),
-        }
-    }
-
     /// Chooses the point of `cluster` in the archive, and runs `work` on that point.
     async fn at_point<T>(
         &self,
@@ -366,7 +349,7 @@ impl Source<'_> {
                 let found = Point::find(&archive, Target::Revision(revision), Some(timeline)).await;
                 found.map(|point| (point, None))
             }
-            None => self.newest_point(&archive, cluster).await,
+            None => Point::to_resume(&archive, cluster, self.is_chosen).await,
         };
         let (point, warning) = match found {
             Err(ArchiveError::Doubt(reason)) => {

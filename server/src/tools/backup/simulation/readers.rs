@@ -52,7 +52,7 @@ pub(super) async fn restore_cluster(
     cluster: u64,
     is_chosen: bool,
 ) -> Result<Restored, ArchiveError> {
-    replay(&Point::to_resume(archive, cluster, is_chosen).await?.0).await
+    replay(&Point::newest_of(archive, cluster, is_chosen).await?.0).await
 }
 
 /// As [`restore_cluster`], but only a person's choice accepts a state that comes from no earlier backup.
@@ -61,11 +61,7 @@ async fn resume_cluster(
     cluster: u64,
     is_chosen: bool,
 ) -> Result<Restored, ArchiveError> {
-    let (point, _) = Point::to_resume(archive, cluster, is_chosen).await?;
-    if !is_chosen {
-        point.check_origin().await?;
-    }
-    replay(&point).await
+    replay(&Point::to_resume(archive, cluster, is_chosen).await?.0).await
 }
 
 /// Reads the backup that `resume` or a person has chosen.
