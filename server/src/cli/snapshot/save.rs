@@ -14,7 +14,7 @@ use super::{
 };
 use crate::cli::ctl::login;
 use crate::storage::backup::Image;
-use crate::tools::backup::archive::find_linking;
+use crate::tools::backup::archive::{Linking, find_linking};
 use crate::tools::backup::commands::delete::{self, ArchiveChoice, DeleteRequest};
 use crate::tools::backup::commands::error::{CommandError, SnapshotError, failed};
 use crate::tools::backup::commands::save::{self, BumpHasher, SaveRequest, SaveSource};
@@ -29,6 +29,7 @@ const SHARED_MODE: u32 = 0o644;
 /// Ends the name of a snapshot that `ctl` keeps, instead of replacing it by a snapshot without a quorum.
 const KEPT_SUFFIX: &str = ".previous";
 const KEPT_MAX: usize = 1000;
+const OTHER_NAME: &str = "give another name, or first remove it with `quorate snapshot delete`";
 const ACCEPT_STALE: &str = "accept-stale";
 
 pub(super) fn command() -> Command {
@@ -203,12 +204,23 @@ pub(in crate::cli) async fn save_file(
 ///
 /// A backup must not fail for an unreadable neighbour, so only a link that was read counts.
 async fn refuse_base(place: &Location, keyring: &Keyring) -> Result<(), CommandError> {
-    let Ok(Some(archive)) = find_linking(place, keyring).await else { return Ok(()) };
-    let Ok(Some(_)) = archive.link_to(place).await else { return Ok(()) };
-    let reason = format!(
-        "it is a base of the archive {archive}; give another name, or first remove it with `quorate snapshot delete`"
-    );
-    Err(failed(&format!("replace {place}"))(io::Error::other(reason)))
+    let refused =
+        |reason: String| Err(failed(&format!("replace {place}"))(io::Error::other(reason)));
+    let archives = match find_linking(place, keyring).await {
+        Ok(Linking::Found(archives)) => archives,
+        Ok(Linking::Unmounted(archive)) => {
+            return refused(format!(
+                "it was saved as a base of the archive {archive}; {OTHER_NAME}"
+            ));
+        }
+        Err(_) => return Ok(()),
+    };
+    for archive in archives {
+        if let Ok(Some(_)) = archive.link_to(place).await {
+            return refused(format!("it is a base of the archive {archive}; {OTHER_NAME}"));
+        }
+    }
+    Ok(())
 }
 
 /// Moves the snapshot at `path` to a free name, because it may have later writes than the one with `manifest`.

@@ -38,6 +38,20 @@ impl Fixture {
         succeed(self.command(&["delete", snapshot]).args(flags))
     }
 
+    fn ctl_save(&self, file: &str) -> Command {
+        let mut command = Command::new(quorate().path);
+        command.args(["ctl", "--endpoints", &self.server.url(), "snapshot", "save"]);
+        command.arg(self.path(file));
+        command
+    }
+
+    fn assert_not_replaced(&self, file: &str) -> Outcome {
+        let refused = run_to_end(&mut self.ctl_save(file), COMMAND_DEADLINE)?;
+        let explains = refused.text.contains("a base of the archive");
+        assert!(refused.code != Some(0) && explains, "{}", refused.text);
+        Ok(())
+    }
+
     /// Deletes the only base, and checks that the archive has stored a copy.
     fn assert_outlives(&self, snapshot: &str, flags: &[&str], revisions: [i64; 2]) -> Outcome {
         let output = self.delete_with(snapshot, flags)?;
@@ -115,6 +129,25 @@ fn snapshot_outlives_its_archive_as_a_plain_file() -> Outcome {
 }
 
 #[test]
+fn unmounted_archive_keeps_its_base() -> Outcome {
+    for (archive, mount_point) in [("volume/archive", "volume"), ("volume", "volume")] {
+        let mut it = Fixture::start(&quorate())?;
+        it.archive = it.path(archive).display().to_string();
+        let revisions = it.archive_with_only_base("saved/deep/only.db")?;
+        let (mount_point, detached) = (it.path(mount_point), it.path("detached"));
+        std::fs::rename(&mount_point, &detached)?;
+        std::fs::create_dir(&mount_point)?;
+
+        let texts = ["nothing was deleted", "mount that volume", "--archive=none"];
+        assert_fails(&mut it.command(&["delete", "saved/deep/only.db"]), &texts)?;
+        it.assert_not_replaced("saved/deep/only.db")?;
+        std::fs::rename(&detached, &mount_point)?;
+        it.assert_outlives("saved/deep/only.db", &[], revisions)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn base_inside_an_archive_is_no_snapshot_to_delete() -> Outcome {
     let it = Fixture::start(&quorate())?;
     it.followed()?.stop()?;
@@ -155,6 +188,31 @@ fn deletions_that_cannot_write_leave_a_base() -> Outcome {
 }
 
 #[test]
+fn deletion_that_can_write_expects_one_that_cannot() -> Outcome {
+    let (it, bucket) = Fixture::in_bucket()?;
+    let archiver = it.followed()?;
+    it.put_and_save("s3://bucket/1.db")?;
+    it.put_and_save("s3://bucket/2.db")?;
+    let last = it.put_archived("last")?;
+    archiver.stop()?;
+
+    // Record what a deletion without the right to write removes, and take all of it back but the manifest. That is the
+    // bucket while the command pauses after its checks.
+    let before = bucket.objects.lock().clone();
+    bucket.habits.lock().denied_writes = usize::MAX;
+    it.delete("s3://bucket/1.db")?;
+    bucket.habits.lock().denied_writes = 0;
+    let mut victims = before.clone();
+    victims.retain(|name, _| !bucket.objects.lock().contains_key(name));
+    *bucket.objects.lock() = before;
+    bucket.objects.lock().remove("1.db.json");
+
+    assert!(it.delete("s3://bucket/2.db")?.contains("keeps a copy"));
+    bucket.objects.lock().retain(|name, _| !victims.contains_key(name));
+    it.assert_restores(&[], last).map(drop)
+}
+
+#[test]
 fn mistyped_name_deletes_nothing_and_says_so() -> Outcome {
     let says_nothing_went = |output: &str| {
         let last_line = output.lines().last().unwrap_or_default();
@@ -186,16 +244,15 @@ fn mistyped_name_deletes_nothing_and_says_so() -> Outcome {
 fn save_of_etcdctl_replaces_no_base() -> Outcome {
     let it = Fixture::start(&quorate())?;
     let revisions = it.archive_with_only_base("monday.db")?;
-    let save = || {
-        let mut command = Command::new(quorate().path);
-        command.args(["ctl", "--endpoints", &it.server.url(), "snapshot", "save"]);
-        command.arg(it.path("monday.db"));
-        command
-    };
-    let refused = run_to_end(&mut save(), COMMAND_DEADLINE)?;
-    let explains = refused.text.contains("is a base of the archive");
-    assert!(refused.code != Some(0) && explains, "{}", refused.text);
+    it.assert_not_replaced("monday.db")?;
+
+    // Without a manifest, the search finds the archive and its copy.
+    std::fs::remove_file(it.path("monday.db.json"))?;
+    succeed(Command::new("cp").arg("-r").arg(&it.archive).arg(it.path("copy")))?;
+    it.assert_not_replaced("monday.db")?;
+    std::fs::remove_dir_all(it.path("copy"))?;
+
     it.assert_outlives("monday.db", &[], revisions)?;
-    succeed(&mut save())?;
-    succeed(&mut save()).map(drop)
+    succeed(&mut it.ctl_save("monday.db"))?;
+    succeed(&mut it.ctl_save("monday.db")).map(drop)
 }

@@ -105,7 +105,7 @@ pub(crate) use self::point::Point;
 pub(crate) use self::reader::Reader;
 pub(crate) use self::replay::Report;
 pub(crate) use self::retention::Expiry;
-pub(crate) use self::search::{find_linking, is_inner_base};
+pub(crate) use self::search::{Linking, find_linking, is_inner_base};
 pub(crate) use self::store::Archive;
 pub(crate) use self::tip::{Ends, Opening, list_for_save};
 pub(crate) use self::verify::verify;

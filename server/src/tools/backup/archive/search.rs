@@ -27,17 +27,44 @@ use crate::tools::backup::location::{Folder, Location, LocationError};
 /// The search tries this many of the folders in one folder. Each costs a request.
 const FOLDERS_MAX: usize = 100;
 
-/// Returns the archive that links a snapshot. Refuses if several do, because the user must say which may shrink.
+/// The result of the search.
+pub(crate) enum Linking {
+    /// The archives that link the snapshot, or may do so.
+    Found(Vec<Archive>),
+    /// The manifest names this archive, whose volume seems not to be mounted.
+    Unmounted(Location),
+}
+
+impl Linking {
+    /// Returns the archive that a deletion must check. Refuses if there are several, because the user must say which may
+    /// shrink.
+    pub(crate) fn into_only(self) -> Result<Option<Archive>, ArchiveError> {
+        let reason = match self {
+            Self::Found(mut archives) if archives.len() <= 1 => return Ok(archives.pop()),
+            Self::Found(archives) => format!(
+                "both {} and {} have it as a base; name one of them with --archive",
+                archives[0], archives[1]
+            ),
+            Self::Unmounted(archive) => format!(
+                "its manifest names {archive}, which lies in an empty directory; mount that volume, or add \
+                 --archive=none if the archive is gone"
+            ),
+        };
+        Err(ArchiveError::Refused(reason))
+    }
+}
+
+/// Looks for the archives that link a snapshot.
 pub(crate) async fn find_linking(
     snapshot: &Location,
     keyring: &Keyring,
-) -> Result<Option<Archive>, ArchiveError> {
-    let Some((folder, _)) = snapshot.split() else { return Ok(None) };
+) -> Result<Linking, ArchiveError> {
+    let Some((folder, _)) = snapshot.split() else { return Ok(Linking::Found(Vec::new())) };
     let named = unless_closed(snapshot.named_archive().await.map_err(ArchiveError::from))?;
-    if let Some(location) = named {
-        let archive = Archive::at(&location, keyring.clone())?;
+    if let Some(location) = &named {
+        let archive = Archive::at(location, keyring.clone())?;
         match archive.may_link(snapshot).await {
-            Ok(true) => return Ok(Some(archive)),
+            Ok(true) => return Ok(Linking::Found(vec![archive])),
             Ok(false) => {}
             Err(ArchiveError::Location(LocationError::File { error, .. }))
                 if error.kind() == ErrorKind::NotFound => {}
@@ -54,12 +81,20 @@ pub(crate) async fn find_linking(
             }
         }
     }
-    match &linking[..] {
-        [one, other, ..] => Err(ArchiveError::Refused(format!(
-            "both {one} and {other} have it as a base; name one of them with --archive"
-        ))),
-        _ => Ok(linking.pop()),
-    }
+    Ok(match named {
+        Some(archive) if linking.is_empty() && seems_unmounted(&archive) => {
+            Linking::Unmounted(archive)
+        }
+        _ => Linking::Found(linking),
+    })
+}
+
+/// Whether the path of an archive ends in an empty directory, as a mount point is without its volume. A user who has
+/// deleted an archive usually leaves other files beside it.
+fn seems_unmounted(archive: &Location) -> bool {
+    let Location::File(path) = archive else { return false };
+    let nearest = path.ancestors().find_map(|directory| directory.read_dir().ok());
+    nearest.is_some_and(|mut entries| entries.next().is_none())
 }
 
 /// Whether a location names one of the bases or links inside an archive.

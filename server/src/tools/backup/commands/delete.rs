@@ -11,7 +11,7 @@ use quorate_proto::jobs::{Report, Warning, WarningKind};
 use super::Host;
 use super::error::{CommandError, archive_failed, failed};
 use super::retry::{JobSigns, SaveAttempt};
-use crate::tools::backup::archive::{Archive, Expiry, find_linking, is_inner_base};
+use crate::tools::backup::archive::{Archive, Expiry, Linking, find_linking, is_inner_base};
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::{Folder, Location, LocationError};
 
@@ -131,10 +131,13 @@ impl Deletion<'_> {
             let reason = "it is a base inside an archive; to give up the states that need it, add --archive=none";
             return Err(failed(&format!("delete {place}"))(io::Error::other(reason)));
         }
-        let found = find_linking(place, keyring).await.map_err(|error| CommandError::Archive {
-            action: format!("find the archive of {place}, so nothing was deleted"),
-            error,
-        })?;
+        let found =
+            find_linking(place, keyring).await.and_then(Linking::into_only).map_err(|error| {
+                CommandError::Archive {
+                    action: format!("find the archive of {place}, so nothing was deleted"),
+                    error,
+                }
+            })?;
         // The search also returns an archive with an unreadable link, which says nothing about a mistyped name.
         if let Some(archive) = found.as_ref().filter(|_| self.presence == Presence::Snapshot) {
             self.host.say(&format!(
