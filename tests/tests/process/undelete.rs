@@ -579,6 +579,24 @@ fn loop_of_deletes_that_a_compaction_has_cut_fails() -> Outcome {
 }
 
 #[test]
+fn loop_of_deletes_that_began_before_an_archive_fails() -> Outcome {
+    let it = Fixture::start(&quorate())?;
+    let line = format!("undelete --prefix p/ --source={}", it.archive);
+    play(&it.server, "p/a=1 p/b=1 p/c=1 -p/a compact")?;
+    let archiver = it.followed()?;
+    play(&it.server, "-p/b -p/c")?;
+    it.put_archived("other")?;
+    expect(&it.server, &line, 1, &["2 to restore", "and perhaps others"])?;
+    expect(&it.server, &format!("{line} --since=8"), 0, &["2 to restore"])?;
+
+    // A put shows that the next loop has begun within the archive.
+    play(&it.server, "p/d=1 p/e=1 -p/d -p/e")?;
+    it.put_archived("other")?;
+    archiver.stop()?;
+    expect(&it.server, &line, 0, &["2 to restore"])
+}
+
+#[test]
 fn advised_revision_keeps_the_plan_from_a_snapshot() -> Outcome {
     on_both(&[], |server| {
         let line =

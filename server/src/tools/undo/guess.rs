@@ -65,9 +65,12 @@ impl Guess {
     }
 }
 
-/// The result of searching one source.
+/// The result of searching one source, whose history begins with the revision `oldest`.
 enum Search {
-    Found(Box<Guess>),
+    Found {
+        guess: Box<Guess>,
+        oldest: i64,
+    },
     /// `is_cut_off` is set if a deletion was under way at `oldest`.
     Nothing {
         oldest: i64,
@@ -121,7 +124,9 @@ pub(super) async fn guess(
         // The mistake may lie in the gap, so the cluster's latest deletion may be an unrelated one.
         Err(UndoError::Refused(reason)) if has_gap => {
             let mut reason = format!("{reason}; {}", describe_gap(&(end + 1..=oldest)));
-            if let Search::Found(later) = search(cluster, history, selection, request).await? {
+            if let Search::Found { guess: later, .. } =
+                search(cluster, history, selection, request).await?
+            {
                 let began = when(later.deletion.first);
                 reason +=
                     &format!("; to undo the later deletion that began at {began}, omit --source");
@@ -130,7 +135,7 @@ pub(super) async fn guess(
         }
         Err(UndoError::Refused(reason)) => {
             match search(cluster, history, selection, request).await? {
-                Search::Found(later) if later.deletion.last.revision > end => {
+                Search::Found { guess: later, .. } if later.deletion.last.revision > end => {
                     (None, Guess { source_notes: backup.notes(cluster), ..*later })
                 }
                 _ => return Err(UndoError::Refused(reason)),
@@ -205,14 +210,21 @@ async fn guess_in_sources(
             history = History(&parts);
         }
         match found {
-            Search::Found(found) => {
+            Search::Found { guess: found, oldest } => {
                 // An older stretch of an archive may be of another cluster than the newest one.
                 source.check_cluster(cluster, &request.source_clusters)?;
                 let deletion = &found.deletion;
                 let before = history.source_of(deletion.first.revision - 1);
                 read_old_versions(cluster, before, selection, deletion, facts).await?;
                 let is_cut_off = request.choice.since_revision.is_none()
-                    && follows_compacted_delete(source, selection, &request.root, deletion).await?;
+                    && follows_compacted_delete(
+                        history,
+                        oldest,
+                        selection,
+                        &request.root,
+                        deletion,
+                    )
+                    .await?;
                 return Ok(Guess {
                     is_cut_off,
                     source_notes: history.last().notes(cluster),
@@ -260,22 +272,17 @@ pub(super) fn remedy(selection: &Selection) -> String {
 /// The compacted revision may also be another client's write in the middle of the loop, which leaves no trace at all. So
 /// a series of deletes that follows the compaction in the same way counts as cut off too.
 ///
-/// A snapshot that was saved after such a compaction lacks the same deletes as the cluster.
+/// A snapshot or an archive's first base from after such a compaction lacks the same deletes as the cluster.
 async fn follows_compacted_delete(
-    source: &Source<'_>,
+    history: History<'_, '_>,
+    oldest: i64,
     selection: &Selection,
     root: &str,
     deletion: &Deletion,
 ) -> Result<bool, UndoError> {
-    let oldest = match source {
-        Source::Cluster(cluster) => cluster.oldest_revision().await?,
-        Source::Snapshot(snapshot) if !deletion.is_inferred => snapshot.oldest_revision(),
-        _ => return Ok(false),
-    };
     let first = deletion.first;
-    if !deletion.namespaces.is_empty()
-        || !first.closely_follows(Moment { revision: oldest, time_ms: None })
-    {
+    let is_close = first.closely_follows(Moment { revision: oldest, time_ms: None });
+    if deletion.is_inferred || !deletion.namespaces.is_empty() || !is_close {
         return Ok(false);
     }
     let mut events = Vec::new();
@@ -285,13 +292,13 @@ async fn follows_compacted_delete(
         });
         events.extend((is_use || event.version.is_none()).then_some((event.revision, is_use)));
     };
-    match source {
-        Source::Cluster(cluster) => {
+    match history.0 {
+        [Source::Cluster(cluster)] => {
             cluster.watch(selection, oldest..=first.revision, &mut take).await?;
         }
-        _ => source.history(selection, first.revision, &mut take).await.map(drop)?,
+        _ => history.read(selection, &mut take).await.map(drop)?,
     }
-    events.retain(|(revision, _)| *revision >= oldest);
+    events.retain(|(revision, _)| (oldest..=first.revision).contains(revision));
     let is_series = oldest > 1 && deletion.last.revision > first.revision;
     let follows_delete = events == [(oldest, false), (first.revision, false)];
     Ok(follows_delete || is_series && events == [(first.revision, false)])
@@ -318,7 +325,7 @@ async fn search_beyond(
     }
     let own = search(cluster, joined, selection, request).await?;
     let deletion = match &own {
-        Search::Found(found) => &found.deletion,
+        Search::Found { guess, .. } => &guess.deletion,
         Search::Nothing { .. } => return Ok(None),
         Search::EncryptedNamespace => return Ok(Some(own)),
     };
@@ -363,7 +370,10 @@ async fn search(
             }
             let mut deletion = Deletion::after(end, keys);
             deletion.is_routine = !is_deliberate;
-            return Ok(Search::Found(Box::new(Guess::new(deletion, notes, earlier))));
+            return Ok(Search::Found {
+                guess: Box::new(Guess::new(deletion, notes, earlier)),
+                oldest,
+            });
         }
     }
 
@@ -373,7 +383,7 @@ async fn search(
         }
         Some(deletion) if !deletion.is_cut_off && deletion.first.revision > oldest => {
             let notes = describe(&deletion, oldest);
-            Ok(Search::Found(Box::new(Guess::new(deletion, notes, earlier))))
+            Ok(Search::Found { guess: Box::new(Guess::new(deletion, notes, earlier)), oldest })
         }
         other => Ok(Search::Nothing { oldest, is_cut_off: other.is_some() }),
     }
