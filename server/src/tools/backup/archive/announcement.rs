@@ -7,19 +7,24 @@
 //!
 //! # Why this is safe
 //!
-//! Suppose that one command deletes the snapshot A and relies on the newer snapshot B, while another deletes B.
+//! A base is lost only if deletions rely on each other's snapshots in a circle. Each circle has a command that relies on
+//! an older snapshot than its own. Call that command W:
 //!
-//! | the deletion of A | the deletion of B | why B's deletion does not rely on A, or else A's not on B |
-//! |---|---|---|
-//! | writes notes | writes notes | The command that announces last sees the notes of the other. |
-//! | cannot write | writes notes | One removes A's manifest and then lists the notes. The other writes its notes and then looks for that manifest. At least one sees the other. |
-//! | either | cannot write | The deletion of B presumes that each older snapshot is being deleted. |
+//! - W can write, because a command that cannot write relies on no older snapshot.
+//! - W has stored its notes, and has then found a manifest for *every* older snapshot. Each deletion of an
+//!   older snapshot that cannot write thus removes its manifest later, and lists the notes after that. So it sees W's
+//!   notes or W's result, and does not rely on W's snapshot.
+//! - A deletion that writes its notes after W does not rely on W's snapshot either. If it has written them before, W
+//!   does not rely on its snapshot.
 //!
-//! A command that cannot rely on an older base needs a copy of its own snapshot, and refuses if it cannot store one.
+//! It would not suffice for W to avoid only the snapshots without a manifest. Of the snapshots A, B and C, a slow deletion
+//! of B may rely on C. If the deletion of C then relied on A, a later deletion of A could still rely on B.
 //!
-//! A missing manifest does not say which other objects its command deletes, so all that may expire with that snapshot
-//! count as victims. A manifest may also be missing for no such reason, as beside a file that release 0.8 has saved.
-//! That costs a needless copy, and only if no newer base can take the place of the deleted snapshot.
+//! A command that may not rely on an older base needs a copy of its own snapshot, and refuses if it cannot store one.
+//!
+//! A missing manifest does not say which other objects its command deletes, so all that may expire with the older
+//! snapshots count as victims. A manifest may also be missing for no such reason, as beside a file that release 0.8 has
+//! saved. That costs a needless copy at worst, mostly in the deletion of the newest snapshot.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -69,22 +74,25 @@ impl Rivals {
         Self { presumed: expiring_with(&older_links(listings, links), listings), ..self }
     }
 
-    /// Presumes a deletion of each snapshot before `links` that is not known to have a manifest. The caller must have
-    /// stored its notes.
+    /// As [`Rivals::with_all_older`], unless each older snapshot has a manifest. The caller must have stored its notes.
     pub(super) async fn with_missing_manifests(
         self,
         reader: &Reader<'_>,
         listings: &[&Listing],
         links: &BTreeSet<BaseName>,
     ) -> Result<Self, ArchiveError> {
-        let mut suspects = BTreeSet::new();
         for link in older_links(listings, links) {
+            // A link that is gone or unreadable has no location.
             let location = reader.graph().facts.get(&link).and_then(|facts| facts.location.clone());
-            if !has_manifest(reader.archive, location.as_deref()).await? {
-                suspects.insert(link);
+            let has_manifest = match location {
+                Some(location) => has_manifest(reader.archive, &location).await?,
+                None => None,
+            };
+            if has_manifest != Some(true) {
+                return Ok(self.with_all_older(listings, links));
             }
         }
-        Ok(Self { presumed: expiring_with(&suspects, listings), ..self })
+        Ok(self)
     }
 
     pub(super) fn bases(&self) -> impl Iterator<Item = &BaseName> {
@@ -122,7 +130,8 @@ pub(super) async fn remove_manifest(
     links: &BTreeSet<BaseName>,
 ) -> Result<(), ArchiveError> {
     // A snapshot without a quorum is no base on which a deletion could rely, and its manifest warns a restore.
-    if links.iter().all(|link| link.may_be_stale) {
+    let is_stale = links.iter().all(|link| link.may_be_stale);
+    if is_stale || has_manifest(archive, relative).await? == Some(false) {
         return Ok(());
     }
     Ok(archive.folder.delete(vec![manifest_of(relative)]).await?)
@@ -141,11 +150,9 @@ pub(super) fn takes_no_writes(error: &LocationError) -> bool {
     }
 }
 
-/// Whether the snapshot of a link is known to have a manifest. A link that is gone or unreadable has no `location`.
-async fn has_manifest(archive: &Archive, location: Option<&str>) -> Result<bool, ArchiveError> {
-    let Some(location) = location else { return Ok(false) };
-    let size = archive.folder.size(&manifest_of(location)).await;
-    Ok(matches!(classify(size.map_err(ArchiveError::from))?, Ok(Some(_))))
+/// Returns `None` if the manifest cannot be read.
+async fn has_manifest(archive: &Archive, snapshot: &str) -> Result<Option<bool>, ArchiveError> {
+    Ok(classify(archive.folder.has_manifest(snapshot).await.map_err(ArchiveError::from))?.ok())
 }
 
 /// Returns the links to the snapshots with a quorum that were saved before `links`.
@@ -154,7 +161,9 @@ async fn has_manifest(archive: &Archive, location: Option<&str>) -> Result<bool,
 /// counts if only the first listing has it. A listing is not atomic, so the second one may show a base whose deletion
 /// has since finished, and yet miss the link.
 fn older_links(listings: &[&Listing], links: &BTreeSet<BaseName>) -> BTreeSet<BaseName> {
-    let is_older = |link: &&BaseName| links.iter().all(|own| link.timeline < own.timeline);
+    // If a user has reused the snapshot's name, `links` also has the link to the former file.
+    let newest = links.iter().map(|own| own.timeline).max();
+    let is_older = |link: &&BaseName| !links.contains(link) && Some(link.timeline) < newest;
     let listed = listings.iter().flat_map(|listing| listing.links());
     listed.filter(|link| !link.may_be_stale).filter(is_older).copied().collect()
 }

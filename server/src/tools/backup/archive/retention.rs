@@ -33,7 +33,7 @@ use crate::tools::backup::location::LocationError;
 /// Extra attempts of the second review, for snapshots that other commands save and delete while it runs.
 const SPARE_ATTEMPTS: usize = 5;
 const UNCOPIED: &str = "nothing was deleted, because the archive needs this snapshot if another command is deleting an \
-                        older one, and only a write can rule that out; delete the oldest snapshot instead, or repeat \
+                        older one, and the target takes no copy of it; delete the oldest snapshot instead, or repeat \
                         the command once the target accepts writes";
 
 /// The deletion of a snapshot, and of the objects that may go with it.

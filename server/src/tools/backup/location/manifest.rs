@@ -216,6 +216,13 @@ impl Location {
 }
 
 impl Folder {
+    /// Returns whether a snapshot has a manifest. Any other file of that name, such as a `--result`, does not count.
+    pub(crate) async fn has_manifest(&self, snapshot: &str) -> Result<bool, LocationError> {
+        let bytes = self.get(&manifest_of(snapshot), 0, MANIFEST_BYTES_MAX).await?;
+        let manifest = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        Ok(manifest.is_some_and(|manifest| is_ours(&manifest)))
+    }
+
     /// Returns whether a listed snapshot is proven to be another file than its manifest describes.
     ///
     /// The proof reads the whole snapshot, so it is sought only for a snapshot that was written after its manifest. In
@@ -265,7 +272,11 @@ fn read_beside(snapshot: &Path) -> Option<Value> {
     let path = Some(with_suffix(snapshot, SUFFIX)).filter(|path| path.is_file())?;
     let file = io::BufReader::new(File::open(path).ok()?.take(MANIFEST_BYTES_MAX));
     let manifest: Value = serde_json::from_reader(file).ok()?;
-    manifest["created_by"].as_str()?.starts_with(CREATOR).then_some(manifest)
+    is_ours(&manifest).then_some(manifest)
+}
+
+fn is_ours(manifest: &Value) -> bool {
+    manifest["created_by"].as_str().is_some_and(|creator| creator.starts_with(CREATOR))
 }
 
 /// Returns the SHA-256 of a whole file.
