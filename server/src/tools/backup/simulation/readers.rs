@@ -61,7 +61,11 @@ async fn resume_cluster(
     cluster: u64,
     is_chosen: bool,
 ) -> Result<Restored, ArchiveError> {
-    replay(&Point::to_resume(archive, cluster, is_chosen).await?.0).await
+    // A choice must pass that doubt, so its expected state must not come from the code that decides this.
+    if is_chosen {
+        return restore_cluster(archive, cluster, true).await;
+    }
+    replay(&Point::to_resume(archive, cluster, false).await?.0).await
 }
 
 /// Reads the backup that `resume` or a person has chosen.
