@@ -582,9 +582,8 @@ fn loop_of_deletes_that_a_compaction_has_cut_fails() -> Outcome {
 fn loop_of_deletes_that_began_before_an_archive_fails() -> Outcome {
     let it = Fixture::start(&quorate())?;
     let line = format!("undelete --prefix p/ --source={}", it.archive);
-    play(&it.server, "p/a=1 p/b=1 p/c=1 -p/a compact")?;
+    play(&it.server, "p/a=1 p/b=1 p/c=1 -p/a compact -p/b -p/c")?;
     let archiver = it.followed()?;
-    play(&it.server, "-p/b -p/c")?;
     it.put_archived("other")?;
     expect(&it.server, &line, 1, &["2 to restore", "and perhaps others"])?;
     expect(&it.server, &format!("{line} --since=8"), 0, &["2 to restore"])?;

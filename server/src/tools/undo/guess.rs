@@ -282,7 +282,10 @@ async fn follows_compacted_delete(
 ) -> Result<bool, UndoError> {
     let first = deletion.first;
     let is_close = first.closely_follows(Moment { revision: oldest, time_ms: None });
-    if deletion.is_inferred || !deletion.namespaces.is_empty() || !is_close {
+    // The compaction precedes the archive's first time, so a pause after that time is a pause after the compaction.
+    let follows_pause = matches!(history.0[0], Source::Archive(stretch)
+        if !first.closely_follows(Moment { revision: oldest, time_ms: Some(stretch.first_ms()) }));
+    if deletion.is_inferred || !deletion.namespaces.is_empty() || !is_close || follows_pause {
         return Ok(false);
     }
     let mut events = Vec::new();
