@@ -168,6 +168,8 @@ def check(holds, what):
 
 
 def cluster(name, replicas=3, **spec):
+    """Returns a manifest. The cluster is plaintext unless `tls` names a mode, so that clients need no certificate."""
+    spec["tls"] = {"mode": "Disabled"} | spec.get("tls", {})
     return {
         "apiVersion": "quorate.io/v1alpha1",
         "kind": "QuorateCluster",
