@@ -62,6 +62,13 @@ pub(crate) static RECOVERABLE: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     register_int_gauge_vec!("quorate_cluster_recoverable", help, labels)
         .expect("the name is unique")
 });
+pub(crate) static UNENFORCED_USERS: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    let help =
+        "Users with limited permissions whose certificate has full access, because auth is off";
+    let labels = &["namespace", "cluster"];
+    register_int_gauge_vec!("quorate_cluster_unenforced_users", help, labels)
+        .expect("the name is unique")
+});
 pub static ACTIVE: LazyLock<IntGauge> = LazyLock::new(|| {
     let help =
         "Whether this process holds the Lease, and exports the metrics of clusters and backups";
@@ -149,8 +156,16 @@ impl ScheduleGauges {
     }
 }
 
-fn cluster_gauges() -> [&'static IntGaugeVec; 6] {
-    [&READY_MEMBERS, &WANTED_MEMBERS, &AVAILABLE, &CERTIFICATE_EXPIRY, &NEWER_BACKUP, &RECOVERABLE]
+fn cluster_gauges() -> [&'static IntGaugeVec; 7] {
+    [
+        &READY_MEMBERS,
+        &WANTED_MEMBERS,
+        &AVAILABLE,
+        &CERTIFICATE_EXPIRY,
+        &NEWER_BACKUP,
+        &RECOVERABLE,
+        &UNENFORCED_USERS,
+    ]
 }
 
 /// Removes the numbers of all clusters and schedules, which only the holder of the Lease keeps current.

@@ -11,6 +11,9 @@
 //!   absence of a Secret counts only if the same pass has seen it.
 //! - A password is set only from a Secret that the same pass has read, so an old password never returns.
 //! - A pass leaves a user without a copy as it is. Permissions are revoked by the list of users, and need no Secret.
+//!
+//! A user can name any Secret of another namespace as its export. So a Secret there counts as missing unless it has the
+//! annotation [`SECRET_FOR`]: the operator keeps no copy of it, and its changes wake no cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,11 +21,12 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::Secret;
-use kube::{Api, Client};
+use kube::{Api, Client, ResourceExt as _};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::api::keys::SECRET_FOR;
 use crate::objects::{Find as _, USER_REQUESTS_MAX, briefly, reason};
 use crate::queue::{Key, Queue};
 use crate::values::is_object_name;
@@ -35,12 +39,29 @@ const READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// A copy outlasts one failed poll, but not two.
 const AGE_MAX: Duration = Duration::from_secs(100);
 
+/// The namespace and the name of a Secret.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Place {
+    /// `None` stands for the cluster's namespace.
+    pub(crate) namespace: Option<String>,
+    pub(crate) name: String,
+}
+
+impl Place {
+    /// Returns a place beside the cluster.
+    pub(crate) fn local(name: &str) -> Self {
+        Self { namespace: None, name: name.to_owned() }
+    }
+}
+
 /// The knowledge about one Secret. It has private keys, so this type lacks `Debug`.
 #[derive(Clone, PartialEq)]
 pub(crate) enum Known {
     Unread,
     /// With the error.
     Unreadable(String),
+    /// The operator lacks the right to read this Secret of another namespace. With the error.
+    Forbidden(String),
     Missing,
     Present(Box<Secret>),
 }
@@ -58,6 +79,8 @@ struct Entry {
     confirmed: Instant,
     polled: Instant,
     awaited_since: Option<Instant>,
+    /// Whether the next poll wakes the cluster even without a change.
+    is_retry_due: bool,
 }
 
 impl Entry {
@@ -68,6 +91,7 @@ impl Entry {
             known,
             confirmed: now,
             polled: now,
+            is_retry_due: false,
         }
     }
 
@@ -80,15 +104,20 @@ impl Entry {
 /// The copies for one pass.
 #[derive(Default)]
 pub(crate) struct Copies {
+    /// The Secrets beside the cluster.
     pub(crate) by_name: BTreeMap<String, Known>,
-    /// The Secrets that this pass has read itself.
+    /// Those of them that this pass has read itself.
     pub(crate) fresh: BTreeSet<String>,
+    /// The Secrets in other namespaces.
+    pub(crate) exported: BTreeMap<Place, Known>,
 }
 
 /// The Secrets that the users of one cluster name.
 pub(crate) struct UserSecrets {
-    api: Api<Secret>,
-    entries: Mutex<BTreeMap<String, Entry>>,
+    client: Client,
+    /// The cluster's namespace.
+    namespace: String,
+    entries: Mutex<BTreeMap<Place, Entry>>,
     /// Tells the poller that a poll may be due earlier. `None` stands for a reconcile without a poller.
     rescheduled: Option<Notify>,
 }
@@ -97,77 +126,96 @@ impl UserSecrets {
     /// Returns the Secrets for a single pass, which has to read them all.
     pub(crate) fn unpolled(client: Client, namespace: &str) -> Self {
         Self {
-            api: Api::namespaced(client, namespace),
+            client,
+            namespace: namespace.to_owned(),
             entries: Mutex::default(),
             rescheduled: None,
         }
     }
 
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
+    fn entries(&self) -> MutexGuard<'_, BTreeMap<Place, Entry>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes these the polled Secrets, and returns their copies. A cached pass sends no request.
-    pub(crate) async fn copies(&self, names: BTreeSet<String>, is_cached: bool) -> Copies {
+    pub(crate) async fn copies(&self, places: BTreeSet<Place>, is_cached: bool) -> Copies {
         let began = Instant::now();
-        self.entries().retain(|name, _| names.contains(name));
-        for name in &names {
-            self.entries().entry(name.clone()).or_insert_with(|| Entry::new(Known::Unread));
+        self.entries().retain(|place, _| places.contains(place));
+        for place in &places {
+            self.entries().entry(place.clone()).or_insert_with(|| Entry::new(Known::Unread));
         }
         match &self.rescheduled {
             _ if is_cached => {}
             Some(poller) => {
                 poller.notify_one();
-                briefly(Vec::from_iter(names.iter().map(|name| self.read(name)))).await;
+                briefly(Vec::from_iter(places.iter().map(|place| self.read(place)))).await;
             }
-            None => self.read_all(Vec::from_iter(names), &|| ()).await,
+            None => self.read_all(Vec::from_iter(places), &|| ()).await,
         }
         let mut copies = Copies::default();
-        for (name, entry) in &*self.entries() {
-            copies.by_name.insert(name.clone(), entry.known.clone());
-            copies.fresh.extend((entry.confirmed >= began).then(|| name.clone()));
+        for (place, entry) in &*self.entries() {
+            if place.namespace.is_some() {
+                copies.exported.insert(place.clone(), entry.known.clone());
+                continue;
+            }
+            copies.by_name.insert(place.name.clone(), entry.known.clone());
+            copies.fresh.extend((entry.confirmed >= began).then(|| place.name.clone()));
         }
         copies
     }
 
     /// Records the result of a write. `Unread` stands for a conflict.
-    pub(crate) fn note(&self, name: &str, known: Known) {
-        self.change(name, |entry| *entry = Entry::new(known));
+    pub(crate) fn note(&self, place: &Place, known: Known) {
+        self.change(place, |entry| *entry = Entry::new(known));
     }
 
     /// Polls a Secret more often for a while, such as that of a deleted user, which Kubernetes is about to collect.
-    pub(crate) fn await_change(&self, name: &str) {
-        self.change(name, |entry| {
+    pub(crate) fn await_change(&self, place: &Place) {
+        self.change(place, |entry| {
             entry.awaited_since = entry.awaited_since.or(Some(Instant::now()))
         });
     }
 
-    fn change(&self, name: &str, change: impl FnOnce(&mut Entry)) {
-        if let Some(entry) = self.entries().get_mut(name) {
+    /// Wakes the cluster at the next poll of a Secret, so that a refused write is repeated after a growing pause.
+    pub(crate) fn retry_write(&self, place: &Place) {
+        self.change(place, |entry| entry.is_retry_due = true);
+        self.await_change(place);
+    }
+
+    fn change(&self, place: &Place, change: impl FnOnce(&mut Entry)) {
+        if let Some(entry) = self.entries().get_mut(place) {
             change(entry);
         }
         self.rescheduled.iter().for_each(Notify::notify_one);
     }
 
-    async fn fetch(&self, name: &str) -> Known {
+    async fn fetch(&self, place: &Place) -> Known {
+        let namespace = place.namespace.as_ref().unwrap_or(&self.namespace);
         // An invalid name must not become part of a URL.
-        if !is_object_name(name) {
+        if !is_object_name(namespace) || !is_object_name(&place.name) {
             return Known::Missing;
         }
-        match timeout(READ_TIMEOUT, self.api.find(name)).await {
-            Ok(Ok(found)) => found.map_or(Known::Missing, Known::from),
+        let is_local = place.namespace.is_none();
+        let is_visible =
+            |secret: &Secret| is_local || secret.annotations().contains_key(SECRET_FOR);
+        let api = Api::<Secret>::namespaced(self.client.clone(), namespace);
+        match timeout(READ_TIMEOUT, api.find(&place.name)).await {
+            Ok(Ok(found)) => found.filter(is_visible).map_or(Known::Missing, Known::from),
+            Ok(Err(kube::Error::Api(status))) if status.code == 403 && !is_local => {
+                Known::Forbidden(status.message)
+            }
             Ok(Err(error)) => Known::Unreadable(reason(&error)),
             Err(_) => Known::Unreadable("the API server does not respond".to_owned()),
         }
     }
 
-    /// Returns whether the knowledge has changed.
-    async fn read(&self, name: &str) -> bool {
+    /// Returns whether the knowledge has changed, or a write should be repeated.
+    async fn read(&self, place: &Place) -> bool {
         let sent = Instant::now();
-        let found = self.fetch(name).await;
+        let found = self.fetch(place).await;
         let mut entries = self.entries();
         // A later read or a write has overtaken this read.
-        let Some(entry) = entries.get_mut(name).filter(|entry| entry.confirmed <= sent) else {
+        let Some(entry) = entries.get_mut(place).filter(|entry| entry.confirmed <= sent) else {
             return false;
         };
         entry.polled = entry.polled.max(sent);
@@ -177,26 +225,26 @@ impl UserSecrets {
             return false;
         }
         if entry.known == found {
-            return false;
+            return std::mem::take(&mut entry.is_retry_due);
         }
         // A read that is still running may have seen the version before this change.
         *entry = Entry { polled: entry.polled, ..Entry::new(found) };
         true
     }
 
-    async fn read_all(&self, names: Vec<String>, wake: &(dyn Fn() + Sync)) {
-        let read = |name: String| async move {
-            if self.read(&name).await {
+    async fn read_all(&self, places: Vec<Place>, wake: &(dyn Fn() + Sync)) {
+        let read = |place: Place| async move {
+            if self.read(&place).await {
                 wake();
             }
         };
-        stream::iter(names).for_each_concurrent(USER_REQUESTS_MAX, read).await;
+        stream::iter(places).for_each_concurrent(USER_REQUESTS_MAX, read).await;
     }
 
-    fn due(&self) -> Vec<String> {
+    fn due(&self) -> Vec<Place> {
         let entries = self.entries();
         let due = entries.iter().filter(|(_, entry)| entry.next_poll() <= Instant::now());
-        due.map(|(name, _)| name.clone()).collect()
+        due.map(|(place, _)| place.clone()).collect()
     }
 
     async fn poll(self: Arc<Self>, wake: impl Fn() + Sync) {
@@ -268,8 +316,8 @@ mod tests {
         error: AtomicU16,
     }
 
-    fn names() -> BTreeSet<String> {
-        (100..300).map(|number| format!("user{number}")).collect()
+    fn names() -> BTreeSet<Place> {
+        (100..300).map(|number| Place::local(&format!("user{number}"))).collect()
     }
 
     fn start(delay_ms: u64) -> (Poller, Arc<Server>) {
@@ -328,14 +376,38 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn other_namespace_shows_a_refusal_at_once_and_hides_an_unmarked_secret() {
+        let (poller, server) = start(100);
+        let place = Place { namespace: Some("app".to_owned()), name: "user299".to_owned() };
+        let read = async || poller.secrets.copies([place.clone()].into(), false).await.exported;
+        server.error.store(403, Relaxed);
+        assert!(matches!(read().await[&place], Known::Forbidden(_)));
+        server.error.store(0, Relaxed);
+        assert!(read().await[&place] == Known::Missing);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refused_write_wakes_the_cluster_once() {
+        let (poller, server) = start(100);
+        poller.secrets.copies(names(), false).await;
+        last_after(&poller, 70).await;
+        server.wakes.store(0, Relaxed);
+        poller.secrets.retry_write(&Place::local("user299"));
+        last_after(&poller, 5).await;
+        assert_eq!(server.wakes.swap(0, Relaxed), 1);
+        last_after(&poller, 300).await;
+        assert_eq!(server.wakes.load(Relaxed), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn late_read_does_not_undo_a_write() {
         let (poller, server) = start(500);
         server.error.store(404, Relaxed);
         let write = async {
             sleep(Duration::from_millis(100)).await;
-            poller.secrets.note("user299", Secret::default().into());
+            poller.secrets.note(&Place::local("user299"), Secret::default().into());
         };
-        let read = poller.secrets.copies(["user299".to_owned()].into(), false);
+        let read = poller.secrets.copies([Place::local("user299")].into(), false);
         assert!(tokio::join!(read, write).0.by_name["user299"] != Known::Missing);
     }
 }

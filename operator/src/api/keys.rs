@@ -46,6 +46,8 @@ pub(crate) const DELETE: &str = "quorate.io/delete";
 
 /// Lets the QuorateUsers with these names, which commas separate, take their password from this Secret.
 pub(crate) const PASSWORD_FOR: &str = "quorate.io/password-for";
+/// Lets one QuorateUser of another namespace export its certificate to this Secret. The value is `NAMESPACE/NAME`.
+pub(crate) const SECRET_FOR: &str = "quorate.io/secret-for";
 
 // --- Labels ---
 
@@ -151,6 +153,8 @@ pub(crate) const AFTER_BACKUPS: &str = "quorate.io/after-backups";
 pub(crate) const APPLIED: &str = "quorate.io/applied";
 /// On the objects of a cluster: the keys that they have from `commonMetadata`, as JSON. The operator removes no others.
 pub(crate) const COMMON_KEYS: &str = "quorate.io/common-keys";
+/// On the Secret of a user: the keys that it has from `secretMetadata`, as JSON.
+pub(crate) const USER_KEYS: &str = "quorate.io/user-keys";
 /// On the pods of backup Jobs and archivers: a hash of `commonMetadata`. A change updates the CronJobs and the archiver.
 pub(crate) const COMMON_VERSION: &str = "quorate.io/common-version";
 /// On a backup: `NAME/UID`, from before its Job starts. Another UID reveals a restored or copied record.

@@ -52,6 +52,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/quotas/rules",
         "cluster/secure/access",
         "cluster/secure/certificates",
+        "cluster/secure/issuance",
         "cluster/secure/logins",
         "cluster/secure/names",
         "cluster/secure/ports",

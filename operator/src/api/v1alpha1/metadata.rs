@@ -4,10 +4,14 @@
 //! gets a patch or another apply. Each object records the keys that it has received in [`COMMON_KEYS`]. Only recorded
 //! keys are ever removed, so the entries of users and other controllers stay.
 //!
+//! The Secret of a `QuorateUser` also gets that user's `secretMetadata`, with a record of its own in [`USER_KEYS`]. So an
+//! operator that does not know the field leaves those entries alone, and a tool that copies the Secret keeps working.
+//!
 //! The template hash does not cover the entries, so a change restarts no member. Without entries, no object changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::DeserializeOwned;
@@ -15,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::pods::PodAdditions;
-use crate::api::keys::{self, COMMON_KEYS};
+use crate::api::keys::{self, COMMON_KEYS, USER_KEYS};
 
 type Entries = BTreeMap<String, String>;
 
@@ -98,13 +102,13 @@ fn is_reserved(key: &str) -> bool {
     keys::is_own(key) || has_prefix || RESERVED_KEYS.contains(&key)
 }
 
-/// The value of [`COMMON_KEYS`]: the keys by their field, which is `labels` or `annotations`.
+/// The value of [`COMMON_KEYS`] or [`USER_KEYS`]: the keys by their field, which is `labels` or `annotations`.
 #[derive(Serialize, Deserialize, Default)]
 struct Received(BTreeMap<String, BTreeSet<String>>);
 
 impl Received {
-    fn of(metadata: &Value) -> Self {
-        let text = metadata["annotations"][COMMON_KEYS].as_str();
+    fn of(metadata: &Value, record: &str) -> Self {
+        let text = metadata["annotations"][record].as_str();
         text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 
@@ -130,10 +134,10 @@ impl CommonMetadata {
         labels.chain(annotations).filter(|(_, key, _)| !is_reserved(key))
     }
 
-    /// Names the first ignored key.
-    pub(crate) fn hint(&self) -> Option<String> {
+    /// Names the first ignored key. `field` has these entries in the spec.
+    pub(crate) fn hint(&self, field: &str) -> Option<String> {
         let key = self.labels.keys().chain(self.annotations.keys()).find(|key| is_reserved(key))?;
-        Some(format!("commonMetadata cannot set the reserved key {key}; remove that key"))
+        Some(format!("{field} cannot set the reserved key {key}; remove that key"))
     }
 
     /// Adds the entries to a new manifest and its templates. An entry that the manifest has already stays.
@@ -143,15 +147,15 @@ impl CommonMetadata {
         }
         for place in PLACES {
             if let Some(object) = manifest.pointer_mut(place) {
-                self.add_to_metadata(&mut object["metadata"]);
+                self.add_to_metadata(&mut object["metadata"], COMMON_KEYS);
             }
         }
         if manifest["kind"] == "Certificate" && manifest["spec"].is_object() {
-            self.add_to_metadata(&mut manifest["spec"]["secretTemplate"]);
+            self.add_to_metadata(&mut manifest["spec"]["secretTemplate"], COMMON_KEYS);
         }
     }
 
-    fn add_to_metadata(&self, metadata: &mut Value) {
+    fn add_to_metadata(&self, metadata: &mut Value, record: &str) {
         let mut received = Received::default();
         for (field, key, value) in self.entries() {
             if metadata[field][key].is_null() {
@@ -160,13 +164,21 @@ impl CommonMetadata {
             }
         }
         if !received.0.is_empty() {
-            metadata["annotations"][COMMON_KEYS] = received.annotation();
+            metadata["annotations"][record] = received.annotation();
         }
     }
 
     /// As [`Self::add_to`], for a typed object or template.
     pub(crate) fn added_to<K: Serialize + DeserializeOwned>(&self, object: &K) -> K {
         let mut manifest = json!(object);
+        self.add_to(&mut manifest);
+        serde_json::from_value(manifest).expect("labels and annotations fit every object")
+    }
+
+    /// As [`Self::added_to`], for a Secret that also gets the entries of its user.
+    pub(crate) fn added_to_secret(&self, secret: &Secret, of_user: &Self) -> Secret {
+        let mut manifest = json!(secret);
+        of_user.add_to_metadata(&mut manifest["metadata"], USER_KEYS);
         self.add_to(&mut manifest);
         serde_json::from_value(manifest).expect("labels and annotations fit every object")
     }
@@ -178,33 +190,57 @@ impl CommonMetadata {
 
     /// As [`Self::patch`], but leaves the keys of `podTemplate` to the rolling update.
     pub(crate) fn pod_patch(&self, found: &ObjectMeta, own: &PodAdditions) -> Option<Value> {
-        let found = json!(found);
         let own = json!({"labels": own.labels, "annotations": own.annotations});
-        let is_free = |field: &str, key: &str| own[field][key].is_null() && !is_reserved(key);
+        patch_of(found, &[(COMMON_KEYS, self)], &own)
+    }
 
-        // Each former entry is removed, unless a current entry takes its place.
-        let former = Received::of(&found);
-        let mut desired = BTreeMap::new();
-        for field in ["labels", "annotations"] {
-            let keys = former.0.get(field).into_iter().flatten().filter(|key| is_free(field, key));
-            desired.extend(keys.map(|key| ((field, key.as_str()), Value::Null)));
-        }
+    /// As [`Self::patch`], for a Secret that also gets the entries of its user.
+    pub(crate) fn secret_patch(&self, found: &ObjectMeta, of_user: &Self) -> Option<Value> {
+        patch_of(found, &[(USER_KEYS, of_user), (COMMON_KEYS, self)], &Value::Null)
+    }
+}
+
+/// Returns the merge patch that gives an object the entries of all `sources`, and leaves the keys of `spared` alone.
+///
+/// Each source comes with the annotation that records its keys. An earlier source takes precedence.
+fn patch_of(
+    found: &ObjectMeta,
+    sources: &[(&'static str, &CommonMetadata)],
+    spared: &Value,
+) -> Option<Value> {
+    let found = json!(found);
+    let is_free = |field: &str, key: &str| spared[field][key].is_null() && !is_reserved(key);
+
+    let mut desired = BTreeMap::new();
+    for (record, source) in sources {
         let mut received = Received::default();
-        for (field, key, value) in self.entries().filter(|(field, key, _)| is_free(field, key)) {
-            desired.insert((field, key), json!(value));
-            received.add(field, key);
-        }
-        desired.insert(("annotations", COMMON_KEYS), received.annotation());
-
-        // Only differences are sent.
-        let mut patch = None;
-        for ((field, key), value) in desired {
-            if found[field][key] != value {
-                patch.get_or_insert(Value::Null)[field][key] = value;
+        for (field, key, value) in source.entries() {
+            if is_free(field, key) && !desired.contains_key(&(field, key.clone())) {
+                desired.insert((field, key.clone()), json!(value));
+                received.add(field, key);
             }
         }
-        patch
+        desired.insert(("annotations", (*record).to_owned()), received.annotation());
     }
+
+    // Each former entry is removed, unless a current entry has taken its place.
+    for (record, _) in sources {
+        let former = Received::of(&found, record);
+        for field in ["labels", "annotations"] {
+            for key in former.0.get(field).into_iter().flatten().filter(|key| is_free(field, key)) {
+                desired.entry((field, key.clone())).or_insert(Value::Null);
+            }
+        }
+    }
+
+    // Only differences are sent.
+    let mut patch = None;
+    for ((field, key), value) in desired {
+        if found[field][&key] != value {
+            patch.get_or_insert(Value::Null)[field][key] = value;
+        }
+    }
+    patch
 }
 
 #[cfg(test)]
@@ -253,13 +289,31 @@ mod tests {
         hostile.add_to(&mut manifest);
         assert_eq!(manifest, json!({"metadata": {}}));
         assert_eq!(hostile.patch(&ObjectMeta::default()), None);
-        assert!(hostile.hint().unwrap().contains("app.kubernetes.io/instance"));
+        assert!(hostile.hint("commonMetadata").unwrap().contains("app.kubernetes.io/instance"));
 
         let forged = json!({"labels": [CLUSTER_UID_LABEL]}).to_string();
         let claim =
             json!({"labels": {CLUSTER_UID_LABEL: "1"}, "annotations": {COMMON_KEYS: forged}});
         let expected = json!({"annotations": {COMMON_KEYS: null}});
         assert_eq!(hostile.patch(&metadata(&claim)), Some(expected));
+    }
+
+    #[test]
+    fn entries_of_a_user_cover_the_common_ones() {
+        let all = common(json!({"labels": {"team": "all", "tier": "1"}}));
+        let of_user = common(json!({"labels": {"team": "shop"}, "annotations": {"copy": "yes"}}));
+        let found = all.added_to_secret(&Secret::default(), &of_user).metadata;
+        assert_eq!(json!(found.labels), json!({"team": "shop", "tier": "1"}));
+        assert_eq!(all.secret_patch(&found, &of_user), None);
+
+        let expected = json!({
+            "labels": {"team": "all"},
+            "annotations": {"copy": null, USER_KEYS: null, COMMON_KEYS: r#"{"labels":["team","tier"]}"#},
+        });
+        assert_eq!(all.secret_patch(&found, &CommonMetadata::default()), Some(expected));
+        // An operator without `secretMetadata` removes only the common entries.
+        let expected = json!({"labels": {"tier": null}, "annotations": {COMMON_KEYS: null}});
+        assert_eq!(CommonMetadata::default().patch(&found), Some(expected));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::kind::kind;
+use super::metadata::CommonMetadata;
 
 /// Starts the names of all users and roles that the operator manages.
 pub const MANAGED_PREFIX: &str = "k8s:";
@@ -47,6 +48,11 @@ kind!(QuorateUser, GeneratedUser, UserSpec, UserStatus);
         json_path = ".status.conditions[?(@.type==\"Ready\")].message"
     )
 )]
+// A certificate stays valid wherever it has been exported. If the field could be taken back, that would look like a
+// revocation without being one.
+#[x_kube(validation = Rule::new("!has(oldSelf.exportToNamespace) || \
+    has(self.exportToNamespace) && self.exportToNamespace == oldSelf.exportToNamespace")
+    .message("exportToNamespace cannot be changed or removed, because the exported certificate would stay valid; delete the QuorateUser, which revokes the certificate, and create it again"))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct UserSpec {
     /// The cluster, in the same namespace. It needs `tls.mode`. A change moves the user, with a new certificate.
@@ -58,7 +64,17 @@ pub(crate) struct UserSpec {
     )]
     #[x_kube(validation = Rule::new("self == oldSelf").message("the Secret of a user cannot change"))]
     pub(crate) secret_name: String,
-    /// The keys that the user may access. Overlapping permissions add up.
+    /// Labels and annotations for this Secret alone. They take precedence over the cluster's `commonMetadata`.
+    #[serde(default, skip_serializing_if = "CommonMetadata::is_empty")]
+    pub(crate) secret_metadata: CommonMetadata,
+    /// The namespace of the application, if it is another one. The operator also writes the data to the Secret
+    /// `secretName` there. That Secret must exist, with the annotation `quorate.io/secret-for: NAMESPACE/NAME`, which
+    /// names this QuorateUser. Once set, the field cannot change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 63), regex(pattern = "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"))]
+    pub(crate) export_to_namespace: Option<String>,
+    /// The keys that the user may access. Overlapping permissions add up. If they limit the user, it gets its first
+    /// certificate only from a cluster with `auth.enabled` or `tls.allowPlaintext`.
     #[serde(default)]
     #[schemars(length(max = 100))]
     pub(crate) permissions: Vec<Permission>,
@@ -122,11 +138,23 @@ pub(crate) struct UserStatus {
     pub(crate) observed_generation: Option<i64>,
     /// Identifies the versions of the Secret and of the cluster's users with which `spec.login` last worked.
     pub(crate) login_version: Option<String>,
+    /// The cluster from which the user has last got a certificate. That cluster keeps renewing the certificate, even
+    /// without `auth.enabled`.
+    pub(crate) certified_by: Option<String>,
 }
 
 impl QuorateUser {
     /// Returns the name in the cluster. No object can become `root`, and a recreated object revokes old certificates.
     pub(crate) fn username(&self) -> String {
         format!("{MANAGED_PREFIX}{:.40}:{:.8}", self.name_any(), self.uid().unwrap_or_default())
+    }
+
+    /// Returns whether the permissions deny anything. A user without permissions may access no key.
+    pub(crate) fn is_limited(&self) -> bool {
+        let allows = |needed| {
+            let mut unbounded = self.spec.permissions.iter().filter(|one| one.prefix.is_empty());
+            unbounded.any(|one| [needed, Access::ReadWrite].contains(&one.access))
+        };
+        !allows(Access::Read) || !allows(Access::Write)
     }
 }

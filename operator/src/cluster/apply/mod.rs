@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `objects` | the Services and other small objects, and the labels and annotations of pods and PVCs |
 //! | `sizes` | the requests of the PVCs |
-//! | `relabel` | `spec.commonMetadata` on existing objects |
+//! | `relabel` | `spec.commonMetadata` on existing objects, and the `secretMetadata` of users |
 //! | `slow_disks`, `departures` | the choice of pods in the client Service |
 //! | `forecast` | the Job that tries `bootstrap.fromNewest` while the cluster lives |
 //! | `recreate` | nothing in this phase: a dry run tells `decide` whether the StatefulSet can be recreated |
@@ -39,7 +39,7 @@ pub(crate) async fn apply(
         let unresized = sizes::resize(client, cluster, children, &mut failures).await;
         let job_error = || pods::pod_error("jobs.", cluster.spec.jobs.as_ref()?);
         let hint = unresized.or_else(job_error).or(unlabelled.refusal);
-        (failures, hint.or_else(|| cluster.spec.common_metadata.hint()))
+        (failures, hint.or_else(|| cluster.spec.common_metadata.hint("commonMetadata")))
     });
     let ((failures, hint), forecast) =
         tokio::join!(of_members, forecast::keep(client, object, cluster));

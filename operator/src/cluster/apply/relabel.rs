@@ -19,6 +19,7 @@ use crate::api::times::AnyTime;
 use crate::api::v1alpha1::CommonMetadata;
 use crate::cluster::children::Children;
 use crate::cluster::desired::Cluster;
+use crate::cluster::secure::OwnSecret;
 use crate::objects::{briefly, reason};
 
 /// Messages about the patches that have not succeeded.
@@ -34,7 +35,7 @@ pub(crate) async fn relabel(
     client: &Client,
     cluster: &Cluster,
     children: &Children,
-    secrets: &[ObjectMeta],
+    secrets: &[OwnSecret],
 ) -> Unlabelled {
     let common = &cluster.spec.common_metadata;
     let mut patcher = Patcher { client, cluster, common, unlabelled: Unlabelled::default() };
@@ -69,13 +70,14 @@ struct Patcher<'a> {
 impl Patcher<'_> {
     /// Each user has a Secret, so one reconcile may not have time to patch them all. The poller notices the patched
     /// Secrets, and triggers another reconcile, which continues with the rest.
-    async fn update_secrets(&mut self, secrets: &[ObjectMeta]) {
+    async fn update_secrets(&mut self, secrets: &[OwnSecret]) {
         let mut updates = Vec::new();
-        for secret in secrets.iter().filter(|secret| self.common.patch(secret).is_some()) {
+        for OwnSecret { metadata, of_user } in secrets {
+            let Some(patch) = self.common.secret_patch(metadata, of_user) else { continue };
             let mut patcher = Self { unlabelled: Unlabelled::default(), ..*self };
             updates.push(async move {
-                patcher.update::<Secret>(std::slice::from_ref(secret)).await;
-                (&secret.name, patcher.unlabelled)
+                patcher.send::<Secret>(metadata, Some(json!({"metadata": patch}))).await;
+                (&metadata.name, patcher.unlabelled)
             });
         }
         for Unlabelled { refusal, failures } in

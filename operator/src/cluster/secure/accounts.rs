@@ -8,21 +8,32 @@ use kube::{Api, Client};
 use serde_json::json;
 
 use super::auth::{self, Desired, Password, Session};
+use super::exports::{Export, Exporter};
 use super::passwords::{DesiredLogin, LoginOutcome};
+use super::secrets::{Delivery, Secrets};
 use super::users::{self, State};
-use super::{Security, access};
-use crate::api::v1alpha1::QuorateCluster;
+use super::{Security, access, issuance};
+use crate::api::v1alpha1::{QuorateCluster, QuorateUser};
 use crate::cluster::desired::Cluster;
 use crate::cluster::observed::Observed;
 use crate::member_client::{MemberClient, Members, leading};
+use crate::metrics;
 use crate::objects::briefly;
 use crate::user_secrets::Known;
 
 /// Longest update of users and roles. The next reconcile continues it.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The results of one reconcile for one user.
+struct Outcomes {
+    /// Whether all users and roles match their objects.
+    is_synced: bool,
+    login: Option<LoginOutcome>,
+    export: Option<Export>,
+}
+
 impl Security {
-    /// Updates users, roles and auth. This runs after the step, because it can be slow, and the step must not act on an
+    /// Updates users, roles, auth and exported Secrets. This runs after the step, because it can be slow, and the step must not act on an
     /// old observation.
     pub(crate) async fn sync_users(
         &mut self,
@@ -40,37 +51,84 @@ impl Security {
             None => false,
         };
         let mut logins = self.sync_logins(cluster, auth.map(Session)).await;
+        let mut exports = self.sync_exports(client).await;
         let mut reports = Vec::new();
         for user in &self.users {
-            let has_secret =
-                self.secrets.files.users.get(&user.username()).is_some_and(|it| !it.is_empty());
-            let login = logins.remove(&user.username());
-            let may_have_secret = has_secret || self.secrets.unread.contains(&user.username());
-            let is_applied = is_synced && has_secret;
-            let state = if !self.switches.client.target.has_tls() {
-                State::Unusable("NoTls", format!("the cluster {} needs tls.mode", cluster.name))
-            } else if let Some(problem) = self.secrets.user_problems.get(&user.username()) {
-                State::Unusable("SecretProblem", problem.clone())
-            } else if let Some(LoginOutcome::Fails(reason, message)) = login {
-                State::Unusable(reason, message)
-            } else if let Some(LoginOutcome::Works(version)) = login.filter(|_| is_applied) {
-                State::LogsIn(version)
-            } else if is_applied && user.spec.login.is_none() {
-                if self.has_auth() { State::Enforced } else { State::Unlimited }
-            } else if may_have_secret && users::is_ready(user) {
-                continue;
-            } else {
-                let message = format!(
-                    "the user is not applied yet; see the status of the cluster {}",
-                    cluster.name
-                );
-                State::Unusable("WaitingForCluster", message)
-            };
-            reports.push(users::report(client, user, state));
+            let name = user.username();
+            let outcomes =
+                Outcomes { is_synced, login: logins.remove(&name), export: exports.remove(&name) };
+            if let Some(state) = self.state(cluster, user, outcomes) {
+                reports.push(users::report(client, user, state, self.has_secret(user)));
+            }
         }
         let count = reports.len();
         self.must_sync_again |= briefly(reports).await != vec![true; count];
+        let labels = [&cluster.namespace, &cluster.name];
+        metrics::UNENFORCED_USERS.with_label_values(&labels).set(self.count_unenforced(cluster));
         Ok(())
+    }
+
+    fn has_secret(&self, user: &QuorateUser) -> bool {
+        self.secrets.files.users.get(&user.username()).is_some_and(|data| !data.is_empty())
+    }
+
+    /// Returns the state of a user, or `None` if this reconcile has no evidence against its status `Ready`.
+    fn state(&self, cluster: &Cluster, user: &QuorateUser, outcomes: Outcomes) -> Option<State> {
+        let Outcomes { is_synced, login, export } = outcomes;
+        let name = user.username();
+        let may_have_secret = self.has_secret(user) || self.secrets.is(&name, Delivery::Unread);
+        let is_applied = is_synced && self.has_secret(user) && export != Some(Export::Pending);
+        Some(if !self.switches.client.target.has_tls() {
+            State::Unusable("NoTls", format!("the cluster {} needs tls.mode", cluster.name))
+        } else if self.secrets.is(&name, Delivery::Withheld) && !cluster.spec.auth.enabled {
+            State::Unusable("AuthDisabled", issuance::refusal(&cluster.name))
+        } else if let Some(problem) = self.secrets.user_problems.get(&name) {
+            State::Unusable("SecretProblem", problem.clone())
+        } else if let Some(LoginOutcome::Fails(reason, message)) = login {
+            State::Unusable(reason, message)
+        } else if let Some(Export::Failed(problem)) = export {
+            State::Unusable("ExportProblem", problem)
+        } else if let Some(LoginOutcome::Works(version)) = login.filter(|_| is_applied) {
+            State::LogsIn(version)
+        } else if is_applied && user.spec.login.is_none() {
+            if self.has_auth() { State::Enforced } else { State::Unlimited }
+        } else if may_have_secret && users::is_ready(user) {
+            return None;
+        } else {
+            let message = format!(
+                "the user is not applied yet; see the status of the cluster {}",
+                cluster.name
+            );
+            State::Unusable("WaitingForCluster", message)
+        })
+    }
+
+    /// Counts the users whose certificate gives more access than their permissions.
+    fn count_unenforced(&self, cluster: &Cluster) -> i64 {
+        // A cluster that starts or is being restored has not reported its auth yet, and admits no client before it does.
+        let is_unknown = cluster.spec.auth.enabled && self.status.auth.is_none();
+        if self.has_auth() || is_unknown || !self.switches.client.target.has_tls() {
+            return 0;
+        }
+        let is_certified =
+            |user: &QuorateUser| self.has_secret(user) || issuance::has_certificate(user, None);
+        self.users.iter().filter(|user| user.is_limited()).map(is_certified).map(i64::from).sum()
+    }
+
+    /// Updates the Secrets in other namespaces. Returns the outcomes by the name of each object in the cluster.
+    async fn sync_exports(&mut self, client: &Client) -> BTreeMap<String, Export> {
+        let Secrets { user_secrets, copies, files, renewal, .. } = &self.secrets;
+        let files = files.users.iter().filter(|(name, _)| self.secrets.is(name, Delivery::Current));
+        let exporter = Exporter {
+            client,
+            poller: user_secrets,
+            found: &copies.exported,
+            sources: files.map(|(name, data)| (name.as_str(), data)).collect(),
+            endpoint: renewal.names.endpoint(),
+        };
+        let exports = exporter.sync(&self.users).await;
+        self.must_sync_again |= exports.is_unfinished;
+        exports.by_user
     }
 
     /// Reads the password of `root` if [`Self::sync_users`] has not, so that a cached reconcile polls that Secret too.
@@ -103,7 +161,7 @@ impl Security {
                 }
                 Known::Missing => desired.push(DesiredLogin::new(user, login, None)),
                 Known::Unread => unread.push(&login.username),
-                Known::Unreadable(error) => {
+                Known::Unreadable(error) | Known::Forbidden(error) => {
                     unread.push(&login.username);
                     let problem = format!("Secret {name}: {error}");
                     outcomes

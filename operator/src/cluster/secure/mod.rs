@@ -6,6 +6,8 @@
 //! | renewal and CA rotation | `certificates`, `trust`, `names` | `secrets` |
 //! | users and roles | `access` | `accounts`, `auth`, `users` |
 //! | users with a name and a password | `logins` | `passwords` |
+//! | users of a cluster without auth | `issuance` | |
+//! | applications in other namespaces | | `exports` |
 //!
 //! A reconcile calls the methods of [`Security`] from top to bottom, and those in `accounts` after its step.
 
@@ -13,6 +15,8 @@ pub mod access;
 mod accounts;
 mod auth;
 pub mod certificates;
+mod exports;
+mod issuance;
 mod logins;
 pub mod names;
 mod passwords;
@@ -28,11 +32,12 @@ use std::sync::Arc;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
-use kube::api::ObjectMeta;
 use kube::runtime::events::EventType;
 
+use self::issuance::Protection;
 use self::ports::{Schemes, Switch};
 use self::progress::Progress;
+pub(crate) use self::secrets::OwnSecret;
 use self::secrets::{Secrets, Users};
 use self::settings::{Current, Switches};
 use self::trust::Stage;
@@ -78,8 +83,7 @@ impl Security {
         secrets: &Arc<UserSecrets>,
     ) -> kube::Result<Self> {
         let list = users::list(&pass.context.client, &subject.cluster).await?;
-        let users = Users { list, secrets: secrets.clone(), is_cached: pass.is_cached() };
-        Self::load_with(&pass.context, subject, users).await
+        Self::load_with(&pass.context, subject, list, secrets.clone(), pass.is_cached()).await
     }
 
     /// Reads only the cluster's own Secrets, which are enough to [connect](Self::connect).
@@ -89,11 +93,16 @@ impl Security {
     ) -> kube::Result<Self> {
         let secrets =
             Arc::new(UserSecrets::unpolled(context.client.clone(), &subject.cluster.namespace));
-        Self::load_with(context, subject, Users { list: Vec::new(), secrets, is_cached: true })
-            .await
+        Self::load_with(context, subject, Vec::new(), secrets, true).await
     }
 
-    async fn load_with(context: &Context, subject: &Subject, users: Users) -> kube::Result<Self> {
+    async fn load_with(
+        context: &Context,
+        subject: &Subject,
+        list: Vec<QuorateUser>,
+        secrets: Arc<UserSecrets>,
+        is_cached: bool,
+    ) -> kube::Result<Self> {
         let Subject { object, children, cluster } = subject;
         let mut status = object.status_or_default().security;
         let in_play = children.ports_in_play();
@@ -110,6 +119,13 @@ impl Security {
             auth: status.auth.as_ref(),
         };
         let switches = Switches::from_spec(&cluster.spec, current);
+        let protection = Protection {
+            wants_auth: cluster.spec.auth.enabled,
+            auth: status.auth.as_ref(),
+            has_data: children.has_data(),
+            target: switches.client.target,
+        };
+        let users = Users { list, secrets, is_cached, admits_limited: protection.admits_limited() };
         let rotate = settings::fingerprints(object.annotations().get(ROTATE_CA));
         let ports = (&switches, in_play.is_empty());
         let secrets = Secrets::read(&context.client, cluster, ports, &users, rotate).await?;
@@ -247,8 +263,7 @@ impl Security {
         !cluster.spec.auth.enabled || self.switches.client.lowest != Schemes::Tls || self.has_auth()
     }
 
-    /// Returns the metadata of the Secrets that the operator owns.
-    pub(crate) fn own_secrets(&self) -> &[ObjectMeta] {
+    pub(crate) fn own_secrets(&self) -> &[OwnSecret] {
         &self.secrets.own
     }
 
@@ -282,7 +297,7 @@ impl Security {
     ) -> Option<Idle> {
         let is_done = self.status.rotation.is_none() && self.secrets.user_problems.is_empty();
         let Secrets { versions, own, renewal, .. } = self.secrets;
-        let is_own = |name: &String| own.iter().any(|it| it.name.as_ref() == Some(name));
+        let is_own = |name: &String| own.iter().any(|it| it.metadata.name.as_ref() == Some(name));
         let (own_secrets, supplied_secrets) = versions.into_iter().partition(|it| is_own(&it.0));
         is_done.then_some(Idle {
             clients,

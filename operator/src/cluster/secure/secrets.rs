@@ -14,6 +14,8 @@ use quorate_transport::issue::Usage;
 use serde_json::json;
 
 use super::certificates::{self, Data, Files, OWN_SECRETS, Port, Renewal, Source, text};
+use super::exports;
+use super::issuance;
 use super::names::{Names, is_object_name};
 use super::ports::Switch;
 use super::settings::{self, Switches};
@@ -24,7 +26,7 @@ use crate::cluster::manifests::tls::issued_name;
 use crate::cluster::prepare::adopt::own;
 use crate::objects::{Find as _, belongs_to, briefly, reason};
 use crate::owners::is_left_by;
-use crate::user_secrets::{Copies, Known, UserSecrets};
+use crate::user_secrets::{Copies, Known, Place, UserSecrets};
 
 const FOREIGN: &str =
     "it belongs to something else; choose another name, or delete it if nothing needs it";
@@ -34,24 +36,45 @@ pub(crate) struct Users {
     pub(crate) list: Vec<QuorateUser>,
     pub(crate) secrets: Arc<UserSecrets>,
     pub(crate) is_cached: bool,
+    /// Whether a user with limited permissions may get its first certificate.
+    pub(crate) admits_limited: bool,
 }
 
 impl Users {
-    fn secret_names(&self, has_tls: bool) -> BTreeSet<String> {
+    fn places(&self, has_tls: bool) -> BTreeSet<Place> {
         let logins = self.list.iter().filter_map(|user| user.spec.login.as_ref());
-        let passwords = logins.map(|login| &login.password_secret_ref.name);
-        let certificates = self.list.iter().map(|user| &user.spec.secret_name);
-        certificates.filter(|_| has_tls).chain(passwords).cloned().collect()
+        let passwords = logins.map(|login| Place::local(&login.password_secret_ref.name));
+        let own = self.list.iter().map(|user| Place::local(&user.spec.secret_name));
+        let certificates = own.chain(self.list.iter().filter_map(exports::place));
+        certificates.filter(|_| has_tls).chain(passwords).collect()
     }
+}
+
+/// A Secret that exists and has the expected owner.
+pub(crate) struct OwnSecret {
+    pub(crate) metadata: ObjectMeta,
+    /// The `secretMetadata` of its user. A Secret of the cluster has none.
+    pub(crate) of_user: CommonMetadata,
+}
+
+/// The state of a user's Secret beside the cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    /// This reconcile has not read the Secret.
+    Unread,
+    /// The user gets no certificate, because the cluster would not limit it.
+    Withheld,
+    /// The Secret is up to date after [`Secrets::renew`].
+    Current,
 }
 
 /// The Secrets of one reconcile.
 pub(crate) struct Secrets {
     api: Api<Secret>,
-    user_secrets: Arc<UserSecrets>,
+    pub(crate) user_secrets: Arc<UserSecrets>,
     pub(crate) copies: Copies,
-    /// The users whose Secret this reconcile has not read, by their name in the cluster.
-    pub(crate) unread: BTreeSet<String>,
+    /// By the user's name in the cluster. A user whose Secret is known to be outdated has no entry.
+    deliveries: BTreeMap<String, Delivery>,
     /// Whether a user may have a Secret that `files` lacks. No rotation advances then.
     may_lack_users: bool,
     /// Whether this reconcile ran out of time before a write.
@@ -63,8 +86,7 @@ pub(crate) struct Secrets {
     pub(crate) files: Files,
     /// The cluster's Secrets by their suffix, and the users' Secrets by the user's name in the cluster.
     slots: BTreeMap<String, Slot>,
-    /// The metadata of the Secrets that exist and have the expected owner.
-    pub(crate) own: Vec<ObjectMeta>,
+    pub(crate) own: Vec<OwnSecret>,
     pub(crate) problems: Vec<String>,
     /// The problems of users, by their name in the cluster.
     pub(crate) user_problems: BTreeMap<String, String>,
@@ -73,6 +95,7 @@ pub(crate) struct Secrets {
 /// A Secret that the operator wants to write. Its metadata has a UID if it exists.
 struct Slot {
     metadata: ObjectMeta,
+    of_user: CommonMetadata,
     is_foreign: bool,
 }
 
@@ -132,7 +155,7 @@ impl Secrets {
             api: Api::namespaced(client.clone(), &cluster.namespace),
             user_secrets: users.secrets.clone(),
             copies: Copies::default(),
-            unread: BTreeSet::new(),
+            deliveries: BTreeMap::new(),
             may_lack_users: false,
             is_unfinished: false,
             versions: BTreeMap::new(),
@@ -150,12 +173,12 @@ impl Secrets {
         let has_client_tls = switches.client.needs_files();
         let mut suffixes = if has_client_tls { vec!["root", "client"] } else { Vec::new() };
         suffixes.extend(switches.any(Switch::needs_files).then_some("members"));
-        let copies = users.secrets.copies(users.secret_names(has_client_tls), users.is_cached);
+        let copies = users.secrets.copies(users.places(has_client_tls), users.is_cached);
         let (copies, own) = tokio::join!(copies, secrets.read_own(cluster, &suffixes));
         own?;
         secrets.copies = copies;
         if has_client_tls {
-            secrets.take_users(cluster, &users.list).await;
+            secrets.take_users(cluster, users).await;
             let source = secrets.client_source(cluster).await?;
             secrets.renewal.client = Some(port(switches.client, source));
         }
@@ -174,13 +197,13 @@ impl Secrets {
     }
 
     /// Adds the certificates of the users.
-    async fn take_users(&mut self, cluster: &Cluster, users: &[QuorateUser]) {
+    async fn take_users(&mut self, cluster: &Cluster, users: &Users) {
         let own = OWN_SECRETS.map(|suffix| format!("{}-{suffix}", cluster.name));
         let named = settings::named_secrets(&cluster.spec.tls.secrets, &cluster.spec.auth)
             .map(|(_, name)| name.clone());
         let reserved: Vec<String> = named.chain(own).chain([issued_name(cluster)]).collect();
-        self.adopt(users, &reserved).await;
-        for user in users {
+        self.adopt(&users.list, &reserved).await;
+        for user in &users.list {
             let name = &user.spec.secret_name;
             if reserved.contains(name) {
                 let problem = format!(
@@ -197,15 +220,21 @@ impl Secrets {
                         self.user_problems
                             .insert(user.username(), format!("Secret {name}: {error}"));
                     }
-                    self.unread.insert(user.username());
+                    self.deliveries.insert(user.username(), Delivery::Unread);
                     self.may_lack_users = true;
                     continue;
                 }
             };
+            let is_admitted = users.admits_limited || !user.is_limited();
+            if !is_admitted && !issuance::has_certificate(user, found.as_ref()) {
+                self.deliveries.insert(user.username(), Delivery::Withheld);
+                continue;
+            }
             self.may_lack_users |= found.is_none() && !self.copies.fresh.contains(name);
             let owner_references = user.controller_owner_ref(&()).map(|owner| vec![owner]);
             let metadata = ObjectMeta { owner_references, ..cluster.metadata(name) };
-            let data = self.fill_slot(user.username(), metadata, found);
+            let of_user = user.spec.secret_metadata.clone();
+            let data = self.fill_slot(user.username(), metadata, of_user, found);
             self.files.users.insert(user.username(), data);
         }
     }
@@ -236,7 +265,7 @@ impl Secrets {
             let name = secret.name_any();
             match result {
                 Ok(owned) => {
-                    self.user_secrets.note(&name, owned.clone().into());
+                    self.user_secrets.note(&Place::local(&name), owned.clone().into());
                     secret = owned;
                 }
                 Err(error) => tracing::warn!(%error, name, "a Secret was not adopted"),
@@ -274,21 +303,29 @@ impl Secrets {
         for ((&suffix, name), found) in suffixes.iter().zip(names).zip(found) {
             let metadata = cluster.metadata(&name);
             self.versions.insert(name, found.as_ref().and_then(Secret::resource_version));
-            *own_file(&mut self.files, suffix) = self.fill_slot(suffix.to_owned(), metadata, found);
+            *own_file(&mut self.files, suffix) =
+                self.fill_slot(suffix.to_owned(), metadata, CommonMetadata::default(), found);
         }
         Ok(())
     }
 
     /// Returns the contents of a Secret, unless it has another owner than `metadata`.
-    fn fill_slot(&mut self, key: String, mut metadata: ObjectMeta, found: Option<Secret>) -> Data {
+    fn fill_slot(
+        &mut self,
+        key: String,
+        mut metadata: ObjectMeta,
+        of_user: CommonMetadata,
+        found: Option<Secret>,
+    ) -> Data {
         let mut owners = metadata.owner_references.iter().flatten();
         let is_foreign =
             found.as_ref().is_some_and(|it| !owners.any(|owner| belongs_to(it, &owner.uid)));
         if let Some(found) = &found {
             (metadata.uid, metadata.resource_version) = (found.uid(), found.resource_version());
-            self.own.extend((!is_foreign).then(|| found.metadata.clone()));
+            let own = || OwnSecret { metadata: found.metadata.clone(), of_user: of_user.clone() };
+            self.own.extend((!is_foreign).then(own));
         }
-        self.slots.insert(key, Slot { metadata, is_foreign });
+        self.slots.insert(key, Slot { metadata, of_user, is_foreign });
         found.filter(|_| !is_foreign).map(data).unwrap_or_default()
     }
 
@@ -326,6 +363,11 @@ impl Secrets {
         Ok(found)
     }
 
+    /// Returns whether the Secret of the user with this name in the cluster is in this state.
+    pub(crate) fn is(&self, user: &str, delivery: Delivery) -> bool {
+        self.deliveries.get(user) == Some(&delivery)
+    }
+
     /// Returns the settings with which the operator is `root`.
     pub(crate) fn root(&self) -> Result<ClientTls, String> {
         let (file, names) = (|key| text(&self.files.root, key).as_bytes(), &self.renewal.names);
@@ -346,9 +388,10 @@ impl Secrets {
         };
         if self.renewal.rotation(&next).is_some() {
             // An unreadable Secret holds up the rotation.
-            self.problems.extend(
-                self.unread.iter().filter_map(|user| self.user_problems.get(user).cloned()),
-            );
+            let unread =
+                self.user_problems.iter().filter(|(user, _)| self.is(user, Delivery::Unread));
+            let problems = Vec::from_iter(unread.map(|(_, problem)| problem.clone()));
+            self.problems.extend(problems);
         }
         for suffix in OWN_SECRETS {
             let stored = own_file(&mut self.files, suffix);
@@ -379,7 +422,8 @@ impl Secrets {
         mut next: BTreeMap<String, Data>,
         common: &CommonMetadata,
     ) -> Vec<String> {
-        next.retain(|user, desired| self.files.users[user] != *desired);
+        let unchanged = next.extract_if(.., |user, desired| self.files.users[user] == *desired);
+        self.deliveries.extend(unchanged.map(|(user, _)| (user, Delivery::Current)));
         let count = next.len();
         let Self { api, slots, files, .. } = &*self;
         let write = |(user, desired): (String, Data)| async move {
@@ -393,19 +437,21 @@ impl Secrets {
         let mut written = Vec::new();
         for (user, (desired, result)) in results {
             let name = self.slots[&user].name();
+            let place = Place::local(name);
             match result {
                 Ok(secret) => {
-                    self.user_secrets.note(name, secret.into());
+                    self.user_secrets.note(&place, secret.into());
+                    self.deliveries.insert(user.clone(), Delivery::Current);
                     self.files.users.insert(user, desired);
                     written.push(name.to_owned());
                 }
                 Err(WriteError::Stale(_)) => {
-                    self.user_secrets.note(name, Known::Unread);
-                    self.unread.insert(user);
+                    self.user_secrets.note(&place, Known::Unread);
+                    self.deliveries.insert(user, Delivery::Unread);
                 }
                 Err(WriteError::Refused(error)) => {
                     let problem = format!("Secret {name}: {error}");
-                    self.user_secrets.await_change(name);
+                    self.user_secrets.await_change(&place);
                     // An outdated Secret of an application holds up every rotation.
                     self.problems
                         .extend((!self.files.users[&user].is_empty()).then(|| problem.clone()));
@@ -461,7 +507,8 @@ impl Slot {
                     type_,
                     ..Secret::default()
                 };
-                api.create(&PostParams::default(), &common.added_to(&secret)).await
+                api.create(&PostParams::default(), &common.added_to_secret(&secret, &self.of_user))
+                    .await
             }
         };
         written.map_err(|error| match &error {

@@ -48,11 +48,26 @@ pub(crate) fn is_ready(user: &QuorateUser) -> bool {
 }
 
 /// Writes the status of a user if it has changed. Returns false if the next reconcile must repeat the write.
-pub(crate) async fn report(client: &Client, user: &QuorateUser, state: State) -> bool {
+pub(crate) async fn report(
+    client: &Client,
+    user: &QuorateUser,
+    state: State,
+    has_certificate: bool,
+) -> bool {
+    let cluster = &user.spec.cluster_ref.name;
     let login_version =
         if let State::LogsIn(version) = &state { Some(version.clone()) } else { None };
-    let (is_ready, is_enforced, reason, message) = match state {
+    let (is_ready, is_enforced, reason, mut message) = match state {
         State::Unusable(reason, message) => (false, false, reason, message),
+        State::Unlimited if user.is_limited() => (
+            true,
+            false,
+            "AuthDisabled",
+            format!(
+                "the certificate is not limited to spec.permissions: it has full access, which a deletion of this user \
+                 does not end; set auth.enabled in the cluster {cluster}"
+            ),
+        ),
         State::Unlimited => (
             true,
             false,
@@ -72,6 +87,9 @@ pub(crate) async fn report(client: &Client, user: &QuorateUser, state: State) ->
             "the certificate and the login have the declared permissions".to_owned(),
         ),
     };
+    if let Some(hint) = user.spec.secret_metadata.hint("secretMetadata") {
+        message = format!("{message}; {hint}");
+    }
     let old = user.status_or_default();
     let conditions = [("Ready", is_ready), ("Enforced", is_enforced)].map(|(type_, is_true)| {
         let found = Finding::new(is_true, reason, &message);
@@ -82,6 +100,7 @@ pub(crate) async fn report(client: &Client, user: &QuorateUser, state: State) ->
         conditions: conditions.into(),
         observed_generation: user.metadata.generation,
         login_version,
+        certified_by: has_certificate.then(|| cluster.clone()).or(old.certified_by.clone()),
     };
     if new == old {
         return true;
@@ -108,7 +127,7 @@ pub(crate) async fn report_missing_cluster(
     let name = &user.spec.cluster_ref.name;
     if !is_object_name(name) || api.find_metadata(name).await?.is_none() {
         let message = format!("there is no QuorateCluster {name:?} in this namespace");
-        report(client, user, State::Unusable("NoCluster", message)).await;
+        report(client, user, State::Unusable("NoCluster", message), false).await;
     }
     Ok(())
 }
