@@ -97,6 +97,7 @@ from status import StatusScenarios  # noqa: E402
 from successors import SuccessorScenarios  # noqa: E402
 from takeover import TakeoverScenarios  # noqa: E402
 from total_loss import TotalLossScenarios  # noqa: E402
+from user_secrets import UserSecretScenarios  # noqa: E402
 
 
 def images_after_0_2(args):
@@ -109,7 +110,7 @@ class Suite(
     EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
     ManualScenarios, RollbackScenarios, TakeoverScenarios, AccidentScenarios, AlertScenarios, HistoryScenarios,
-    LostJobScenarios, AdviceScenarios, RoutineScenarios,
+    LostJobScenarios, AdviceScenarios, RoutineScenarios, UserSecretScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -763,6 +764,7 @@ GROUPS = [
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
     ["empty_successor", "old_bootstrap", "resume_successor", "restore_unplaced", "plugin_laptop", "plugin_undo"],
     ["standby", "replaced_disks"],
+    ["unenforced_users", "staged_user", "export_consent", "export_renewal"],
     ["lost_objects", "quiet_scaling", "small_volume", "fresh_forecast"],
     ["compact_when_full"],
     ["rewritten_config_map"],
@@ -781,7 +783,7 @@ GROUPS = [
     ["lose_everything"],
     ["manual"],
     # These end the operator or nodes, so nothing else runs meanwhile.
-    ["upgrade_operator"], ["colocated"], ["lose_zone"], ["evicted_restore"],
+    ["export_rollback"], ["upgrade_operator"], ["colocated"], ["lose_zone"], ["evicted_restore"],
     ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
     ["lose_archiver"], ["slow_disk"], ["cut_off"], ["quotas"], ["alerts"],
     ["static_volume"], ["away"], ["idle"], ["switch"], ["interrupt_rotation"], ["expire"], ["restore_in_place"],
@@ -862,6 +864,7 @@ def main():
     for needy, option, image in (
         ("last_release", "--last-image", args.last_image),
         ("last_operator", "--last-image", args.last_image),
+        ("export_rollback", "--last-image", args.last_image),
         ("operator_rollback", "--image-0-7", args.image_0_7),
         ("compressed_rollback", "--image-0-7", args.image_0_7),
     ):
