@@ -34,6 +34,11 @@ pub const REPLACES_VARIABLE: &str = "SNAPSHOT_REPLACES";
 ///
 /// Each `TIME` is in seconds since 1970. By then, the next ID had replaced that ID. `save` and `follow` record this order.
 pub const LINEAGE_VARIABLE: &str = "SNAPSHOT_LINEAGE";
+/// The variable with the [`LivingNamesakes`]. It may be empty.
+///
+/// With this variable, `resume` fails with [`Fault::Doubt`] instead of starting empty, if the target has backups of
+/// another cluster of the owner's name that the variable lacks. An operator before 0.9 does not set it.
+pub const NAMESAKES_VARIABLE: &str = "SNAPSHOT_LIVING_NAMESAKES";
 /// The variable with the secret age keys that encrypt and decrypt backups.
 pub const KEY_VARIABLE: &str = "QUORATE_BACKUP_KEY";
 
@@ -93,6 +98,32 @@ const VERSION: u32 = 1;
 const WARNING_CHARS_MAX: usize = 600;
 const WARNINGS_MAX: usize = 8;
 const CANDIDATES_MAX: usize = 8;
+
+/// The existing clusters that have the name of a Job's owner, but another namespace.
+///
+/// The users of a namespace can read its Jobs, and should not get a list of the other namespaces from them. So the text
+/// has only a hash of each cluster, which a Job compares with the owners that it finds in its target.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LivingNamesakes(pub String);
+
+impl LivingNamesakes {
+    /// `owner` and each of the `namesakes` are `NAMESPACE/NAME`.
+    pub fn new(owner: &str, namesakes: impl IntoIterator<Item = String>) -> Self {
+        let hashes = namesakes.into_iter().map(|namesake| Self::hash(owner, &namesake));
+        Self(Vec::from_iter(hashes).join(","))
+    }
+
+    pub fn has(&self, owner: &str, namesake: &str) -> bool {
+        let wanted = Self::hash(owner, namesake);
+        self.0.split(',').any(|hash| hash == wanted)
+    }
+
+    /// FNV-1a with 64 bits. The operator and the Job may be of different releases, so this function never changes.
+    fn hash(owner: &str, namesake: &str) -> String {
+        let add = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        format!("{:x}", format!("{owner} {namesake}").bytes().fold(0xcbf2_9ce4_8422_2325, add))
+    }
+}
 
 /// The outcome of one command. Begin with `Report::default()` or [`Report::failure`], and set the fields that apply.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -154,6 +185,10 @@ pub struct Findings {
     /// `save` sets it for a bumped etcd, if [`BUMP_VARIABLE`] asks for it. `--result` has the same key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bump: Option<BumpHashes>,
+    /// `restore` sets it beside [`WarningKind::NewerBackup`], if nothing shows that the newer backup continues the
+    /// source. Either that backup names no owner, or the restore is the owner's first copy of another cluster's backup.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_unrelated: bool,
 }
 
 /// The two results of `HashKV` for the snapshot of an etcd that was once restored with `--bump-revision`.

@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use clap::ArgMatches;
 use quorate_proto::jobs::{
     ACCEPT_LINKED_VARIABLE, BUMP_VARIABLE, CHECKS_TARGET_VARIABLE, LINEAGE_VARIABLE,
-    OWNER_VARIABLE, READABLE_BY_ALL_VARIABLE, REFUSE_AUTH_VARIABLE, REFUSES_KEY_VARIABLE,
-    REFUSES_PLAINTEXT_VARIABLE, REFUSES_STALE_VARIABLE, REPLACES_VARIABLE, REPORT_VARIABLE,
-    RESULT_FILE,
+    LivingNamesakes, NAMESAKES_VARIABLE, OWNER_VARIABLE, READABLE_BY_ALL_VARIABLE,
+    REFUSE_AUTH_VARIABLE, REFUSES_KEY_VARIABLE, REFUSES_PLAINTEXT_VARIABLE, REFUSES_STALE_VARIABLE,
+    REPLACES_VARIABLE, REPORT_VARIABLE, RESULT_FILE,
 };
 
 use crate::tools::backup::commands::error::{CommandError, failed, restore_refused};
@@ -44,6 +44,7 @@ pub(super) struct JobSettings {
     pub(super) checks_target: bool,
     /// Empty without its variable.
     pub(super) lineage: String,
+    pub(super) living_namesakes: Option<LivingNamesakes>,
     /// Only the commands that need one of these two values check it.
     owner: Option<OsString>,
     replaces: Option<OsString>,
@@ -74,6 +75,8 @@ impl JobSettings {
             refuses_auth: is_true(REFUSE_AUTH_VARIABLE),
             checks_target: is_true(CHECKS_TARGET_VARIABLE),
             lineage: var_os(LINEAGE_VARIABLE).unwrap_or_default().to_string_lossy().into_owned(),
+            living_namesakes: var_os(NAMESAKES_VARIABLE)
+                .map(|text| LivingNamesakes(text.to_string_lossy().into_owned())),
             owner: var_os(OWNER_VARIABLE).filter(|owner| !owner.is_empty()),
             replaces: var_os(REPLACES_VARIABLE),
         }

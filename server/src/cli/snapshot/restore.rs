@@ -347,7 +347,14 @@ fn backups<'a>(
 ) -> Result<Backups<'a>, CommandError> {
     let unset = || restore_refused(format!("set {OWNER_VARIABLE} to NAMESPACE/NAME"));
     let owner = job.owner()?.ok_or_else(unset)?;
-    Ok(Backups { target: place, owner, keyring, were_seen_alive: args.get_flag(ASK) })
+    let living_namesakes = job.living_namesakes.as_ref();
+    Ok(Backups {
+        target: place,
+        owner,
+        keyring,
+        were_seen_alive: args.get_flag(ASK),
+        living_namesakes,
+    })
 }
 
 /// Waits for an earlier attempt of the Job. The other parameters are those of [`RestoreJob`].

@@ -68,7 +68,7 @@
 //! For an archive, `newest` runs twice. The listing of the target has no encryption key, and reads only names, links
 //! and notes. The restore then compares the data too, and can still refuse.
 //!
-//! ## The eight doubts
+//! ## The nine doubts
 //!
 //! These are the variants of `survey::Doubt`:
 //!
@@ -86,6 +86,8 @@
 //!   cluster that accepts writes.
 //! - `SeenAlive`: an earlier attempt has seen the archive grow, so the operator passes `--ask`. The archive may be
 //!   silent now, but a network partition or a paused archiver looks the same as a lost cluster.
+//! - `Namesake`: the owner has no backup, but a missing cluster of the same name in another namespace has. A person may
+//!   have applied the manifests of that cluster here, and expect its data.
 
 pub(crate) mod archive;
 pub(crate) mod archiver;

@@ -11,9 +11,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_proto::jobs::LivingNamesakes;
+
 use super::archive::ArchiveError;
 use super::location::{Folder, LocationError};
 use super::survey::{self, Backup, Choice, Doubt, Lineage, RestoreRecord, Survey};
+
+/// A doubt names this many namesakes.
+const NAMESAKES_MAX: usize = 4;
 
 /// The search for the newest state of an owner.
 pub(crate) struct Search<'a> {
@@ -102,9 +107,23 @@ impl<'a> Search<'a> {
         Err(Question { doubt, reason: reasons.join(": "), candidates })
     }
 
+    /// Permits an empty start, unless the owner may be a cluster that has moved here from another namespace.
+    pub(crate) fn check_namesakes(&self, living: &LivingNamesakes) -> Result<(), Question<'_>> {
+        let lost = self.survey.lost_namesakes(self.owner, living);
+        if lost.is_empty() {
+            return Ok(());
+        }
+        let doubt = Doubt::Namesake;
+        let owners = Vec::from_iter(lost.iter().take(NAMESAKES_MAX).map(|namesake| namesake.owner));
+        let reason = format!("{doubt}: {}", owners.join(", "));
+        let candidates = lost.into_iter().flat_map(|namesake| namesake.candidates).collect();
+        Err(Question { doubt, reason, candidates })
+    }
+
     /// Returns the backup that a person has chosen by its ID.
     pub(crate) fn find(&self, id: &str) -> Option<&Backup> {
-        self.lineage().eligible().find(|backup| backup.id() == id)
+        let of_namesakes = self.survey.backups_of_namesakes(self.owner);
+        self.lineage().eligible().chain(of_namesakes).find(|backup| backup.id() == id)
     }
 
     /// Stores the record of a new cluster, which begins `bump_revision` above each recorded revision.
@@ -129,12 +148,17 @@ impl<'a> Search<'a> {
         bump_revision: i64,
     ) -> RestoreRecord {
         let lineage = self.lineage();
+        // The clients of a namesake move with its data, and must not see the revision go back either.
+        let source_owner = source.and_then(|backup| backup.owner.as_deref());
+        let of_source =
+            source_owner.and_then(|owner| Lineage::of(&self.survey, owner).highest_revision());
+        let highest = lineage.highest_revision().max(of_source);
         RestoreRecord {
             owner: self.owner.to_owned(),
             cluster,
             source: source.map(Backup::id),
             source_revision: source.and_then(|backup| Some(backup.newest()?.revision)),
-            start_revision: lineage.highest_revision().map_or(1, |highest| highest + bump_revision),
+            start_revision: highest.map_or(1, |highest| highest + bump_revision),
             leaves: lineage.ends(),
             ..RestoreRecord::default()
         }
@@ -177,6 +201,21 @@ impl<'a> Search<'a> {
             ..RestoreRecord::default()
         };
         (record, newer)
+    }
+
+    /// Returns whether the `newer` backup of [`Self::record_of`] is known to continue the source of `record`.
+    ///
+    /// A backup of another cluster is no earlier state of the owner, unless the owner has begun with that same state
+    /// before. So a staging cluster can be created again from a fresh backup of production, whereas a cluster that has
+    /// moved from another namespace does not silently return to the day of its move.
+    pub(crate) fn continues_source(&self, newer: &Backup, record: &RestoreRecord) -> bool {
+        let is_source = |backup: &Backup| record.source == Some(backup.id());
+        let is_repeated = self.survey.restore_records.iter().any(|earlier| {
+            let has_same_source = earlier.source == record.source
+                && earlier.source_revision == record.source_revision;
+            earlier.owner == record.owner && earlier.cluster != record.cluster && has_same_source
+        });
+        newer.owner.is_some() && (is_repeated || self.lineage().eligible().any(is_source))
     }
 }
 

@@ -9,7 +9,10 @@ use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::bucket::Bucket;
 use quorate_harness::process::Server;
 use quorate_harness::process::cluster::Cluster;
-use quorate_proto::jobs::{Fault, OWNER_VARIABLE, REPORT_VARIABLE, Report, WarningKind};
+use quorate_proto::jobs::{
+    Fault, LivingNamesakes, NAMESAKES_VARIABLE, OWNER_VARIABLE, REPORT_VARIABLE, Report,
+    WarningKind,
+};
 use quorate_proto::targets::{LINEAGE_VARIABLE, Listing, REPLACES_VARIABLE};
 
 use super::corrupt;
@@ -246,6 +249,52 @@ fn old_bootstrap_warns_and_orders_nothing() -> Outcome {
     );
     it.put_saved("c", "t/3.db")?;
     assert_eq!(it.refused(&["resume", "t"], "2.db (revision 3, ")?.candidates, ["3.db", "2.db"]);
+    Ok(())
+}
+
+#[test]
+fn backup_of_a_missing_namesake_needs_a_choice() -> Outcome {
+    let mut it = owned()?;
+    it.put_saved("a", "t/1.db")?;
+    it.put_saved("b", "t/2.db")?;
+    let starts_as = |it: &mut Fixture, owner: &str, living: &[&str]| {
+        let living = LivingNamesakes::new(owner, living.iter().map(|other| (*other).to_owned()));
+        it.variables.extend([(OWNER_VARIABLE, owner.to_owned()), (NAMESAKES_VARIABLE, living.0)]);
+    };
+    for (owner, living) in [("beside/demo", &["x/demo", "shop/demo"][..]), ("shop/other", &[])] {
+        starts_as(&mut it, owner, living);
+        assert_eq!(it.replace(&["resume", "t"])?.source, None, "{owner}");
+    }
+
+    starts_as(&mut it, "store/demo", &["beside/demo"]);
+    let report = it.refused(&["resume", "t"], "cannot be looked up: shop/demo")?;
+    assert_eq!((report.fault, report.candidates), (Some(Fault::Doubt), vec!["2.db".to_owned()]));
+    assert_fails(&mut it.command(&["resume", "t", "--dry-run=0"]), &["shop/demo"])?;
+
+    // The revision rises above the namesake's newest backup, also from an older one.
+    let report = it.replace(&["resume", "t", "--choose=1.db"])?;
+    assert_eq!((report.revision, it.keys()?), (Some(BILLION + 3), "a".to_owned()));
+    it.put_saved("c", "t/3.db")?;
+    assert_eq!(it.replace(&["resume", "t"])?.source.as_deref(), Some("3.db"));
+    Ok(())
+}
+
+#[test]
+fn only_a_fresh_copy_of_another_cluster_is_unrelated_to_newer_backups() -> Outcome {
+    let mut it = owned()?;
+    it.put_saved("a", "t/1.db")?;
+    it.put_saved("b", "t/2.db")?;
+    let outcome = |it: &mut Fixture, source| {
+        let report = it.replace(&["restore", source])?;
+        anyhow::Ok((report.warns_of(WarningKind::NewerBackup), report.findings.may_be_unrelated))
+    };
+    assert_eq!(outcome(&mut it, "t/1.db")?, (true, false));
+
+    it.variables.push((OWNER_VARIABLE, "staging/demo".to_owned()));
+    assert_eq!(outcome(&mut it, "t/1.db")?, (false, false));
+    it.put_saved("c", "t/3.db")?;
+    assert_eq!(outcome(&mut it, "t/1.db")?, (true, false), "the copy has begun with it before");
+    assert_eq!(outcome(&mut it, "t/2.db")?, (true, true));
     Ok(())
 }
 

@@ -63,6 +63,7 @@ impl Successor {
             let mut warning = Warning::new(WarningKind::NewerBackup, text);
             warning.snapshot = Some(newer.id());
             report.warnings.push(warning);
+            report.findings.may_be_unrelated = !search.continues_source(newer, &record);
         }
         Ok(survey::record(&folder, &record).await?)
     }

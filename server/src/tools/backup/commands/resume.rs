@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use quorate_proto::jobs::{OtherCluster, Report, SavedState};
+use quorate_proto::jobs::{LivingNamesakes, OtherCluster, Report, SavedState};
 use quorate_proto::targets::EMPTY_CHOICE;
 
 use super::Host;
@@ -42,6 +42,18 @@ pub(crate) struct Backups<'a> {
     pub(crate) keyring: &'a Keyring,
     /// Whether an earlier attempt has seen their cluster alive, so that only a person may choose.
     pub(crate) were_seen_alive: bool,
+    /// Absent if the caller does not ask for the backups of other namespaces.
+    pub(crate) living_namesakes: Option<&'a LivingNamesakes>,
+}
+
+impl Backups<'_> {
+    /// Returns the backup with the newest state, or `None` for an empty start.
+    fn choose<'s>(&self, search: &'s Search<'_>) -> Result<Option<&'s Backup>, Question<'s>> {
+        match (search.newest(self.were_seen_alive)?, self.living_namesakes) {
+            (None, Some(living)) => search.check_namesakes(living).map(|()| None),
+            (newest, _) => Ok(newest),
+        }
+    }
 }
 
 /// The start of a new cluster.
@@ -84,7 +96,7 @@ pub(crate) async fn resume(
     let search = search.map_err(listing_failed(target))?;
     let source = match chosen {
         Some(id) => find(&search, id, target)?,
-        None => match search.newest(backups.were_seen_alive) {
+        None => match backups.choose(&search) {
             Ok(newest) => newest,
             Err(question) => return Err(ask(host, backups, question, report).await),
         },
@@ -180,7 +192,7 @@ pub(crate) async fn dry_run(
             .map_err(listing_failed(target))?,
     };
     report.findings.other_clusters = other_clusters(search.lineage().own(), lost);
-    let newest = search.newest(backups.were_seen_alive);
+    let newest = backups.choose(&search);
     // A dry run offers no choice, so it does not count the keys of the candidates.
     let Some(backup) = newest.map_err(|question| report_doubt(target, question, report).0)? else {
         report.keys = Some(0);

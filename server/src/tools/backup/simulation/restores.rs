@@ -293,5 +293,11 @@ impl JobSpec for ResumeJob {
 }
 
 pub(super) fn backups<'a>(pod: &'a Pod, keyring: &'a Keyring) -> Backups<'a> {
-    Backups { target: &pod.target, owner: OWNER, keyring, were_seen_alive: false }
+    Backups {
+        target: &pod.target,
+        owner: OWNER,
+        keyring,
+        were_seen_alive: false,
+        living_namesakes: None,
+    }
 }

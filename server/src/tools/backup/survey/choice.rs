@@ -47,6 +47,11 @@ pub(crate) enum Doubt {
     Growing,
     #[error("the cluster of these backups was seen alive, and silence does not prove its end")]
     SeenAlive,
+    #[error(
+        "this cluster has no backup, but a cluster of its name in another namespace has, and is missing or cannot be \
+         looked up"
+    )]
+    Namesake,
 }
 
 /// The evidence that manifests and the names in archives give for the backups of one cluster.

@@ -10,6 +10,7 @@
 //! clusters     orders the cluster IDs of an owner
 //! choice       finds the newest backup of an owner, or the reason to wait for a person
 //! gaps         tells whether a missing or unreadable object could change that choice
+//! namesakes    finds the backups of a cluster that may have moved to another namespace
 //! succession   records the changes of a cluster ID that no restore from this target has recorded
 //! ```
 
@@ -18,6 +19,7 @@ mod clusters;
 mod contents;
 mod gaps;
 mod listing;
+mod namesakes;
 mod records;
 mod succession;
 
