@@ -12,6 +12,7 @@ use std::time::Duration;
 use clap::{Parser, Subcommand};
 use k8s_openapi::api::core::v1::LocalObjectReference;
 use kube::runtime::events::{Recorder, Reporter};
+use opentelemetry_sdk::trace::SdkTracerProvider;
 use quorate_operator::api::cluster::{Image, PullPolicy};
 use quorate_operator::context::Context;
 use quorate_operator::lease::WorkLease;
@@ -81,8 +82,9 @@ struct RunArgs {
     /// Address for /healthz and /metrics.
     #[arg(long, env = "HTTP_ADDRESS", default_value = "0.0.0.0:8080")]
     http_address: SocketAddr,
-    /// OpenTelemetry collector for traces, such as http://collector:4317. It takes OTLP over gRPC. Default: none.
-    #[arg(long, env = "OTEL_EXPORTER_OTLP_ENDPOINT")]
+    /// OpenTelemetry collector that takes traces by OTLP over gRPC, such as https://collector:4317. Default: the variable
+    /// OTEL_EXPORTER_OTLP_ENDPOINT, or no traces.
+    #[arg(long)]
     traces_endpoint: Option<String>,
 }
 
@@ -121,12 +123,19 @@ fn raise_file_limit() {
     }
 }
 
+/// Starts the log and the traces. Pods often get OpenTelemetry's variables from a webhook, so no value of these variables
+/// may keep the operator from running its clusters.
+fn start_telemetry(flag: Option<&str>) -> Option<SdkTracerProvider> {
+    let traces = telemetry::collector_url(flag).map(|url| telemetry::traces_to(&url)).transpose();
+    telemetry::subscriber(traces.as_ref().ok().and_then(Option::as_ref)).init();
+    traces.unwrap_or_else(|error| {
+        tracing::warn!(%error, "the operator runs without traces");
+        None
+    })
+}
+
 async fn run(args: RunArgs) -> Result<(), Box<dyn std::error::Error>> {
-    let traces = match args.traces_endpoint.as_deref().filter(|endpoint| !endpoint.is_empty()) {
-        Some(endpoint) => Some(telemetry::traces_to(endpoint)?),
-        None => None,
-    };
-    telemetry::subscriber(traces.as_ref()).init();
+    let traces = start_telemetry(args.traces_endpoint.as_deref());
     raise_file_limit();
     let config = kubeconfig::read().await?;
     let client = connections::renewing(move || config.clone().try_into())?;
@@ -157,8 +166,8 @@ async fn run(args: RunArgs) -> Result<(), Box<dyn std::error::Error>> {
         result = work(context.clone(), &lease, &args.pod_namespace, args.member_fixed_user) => result?,
     }
     lease.release().await;
-    if let Some(traces) = traces {
-        traces.shutdown()?;
+    if let Some(Err(error)) = traces.map(|traces| traces.shutdown()) {
+        tracing::warn!(%error, "the last traces were not sent");
     }
     Ok(())
 }

@@ -5,10 +5,12 @@
 //! - `trust` verifies the other side in both directions. `exceptions` and `fallback` accept what only Go would,
 //!   `names` compares hosts, and `diagnosis` explains a refusal.
 //! - [`issue`] makes certificates, and [`Certificate`] reads them.
+//! - [`collector`] finds and dials an OpenTelemetry collector.
 //! - [`serve_pages`] serves the status pages of the operator and the archiver.
 
 mod certificate;
 mod client;
+pub mod collector;
 mod connector;
 mod diagnosis;
 mod dialed;

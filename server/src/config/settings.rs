@@ -148,7 +148,8 @@ impl Settings {
                 }
             }
         }
-        merged.collector = crate::telemetry::collector_in(|name| sources.env.get(name).cloned());
+        merged.collector =
+            quorate_transport::collector::url_in(|name| sources.env.get(name).cloned());
         merged
     }
 

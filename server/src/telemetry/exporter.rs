@@ -7,10 +7,9 @@
 //! The OTLP library reads the variables for headers. It never logs the value of a header.
 
 use std::collections::VecDeque;
-use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, mpsc};
+use std::thread;
 use std::time::Duration;
-use std::{env, thread};
 
 use opentelemetry::{Context, KeyValue, Value};
 use opentelemetry_otlp::{ExporterBuildError, SpanExporter, WithTonicConfig as _};
@@ -18,11 +17,11 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
 use opentelemetry_sdk::trace::{Span, SpanData, SpanExporter as _, SpanProcessor};
 use parking_lot::Mutex;
-use quorate_transport::{ClientFiles, ClientTls, Connector};
+use quorate_transport::Connector;
+use quorate_transport::collector::{self, SEND_TIMEOUT, without_credentials};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::root_cause;
 use super::traces::TraceError;
 
 /// The memory of the spans that wait for the collector. This is enough for about a thousand traced writes.
@@ -31,8 +30,6 @@ const QUEUE_BYTES_MAX: usize = 8 << 20;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The time for which spans gather, unless they fill a batch earlier.
 const SEND_INTERVAL: Duration = Duration::from_secs(1);
-/// Ends an RPC to a collector that has accepted the connection and then hangs.
-const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The name of this member. Members share their service name, so each span carries this one too.
 static MEMBER: OnceLock<String> = OnceLock::new();
@@ -66,8 +63,9 @@ impl SpanQueue {
     /// Starts the thread that sends the spans to `address`, which is `HOST:PORT` or a URL.
     pub(super) fn start(address: &str, resource: &Resource) -> Result<Self, TraceError> {
         let failed = |error| TraceError::Exporter { address: without_credentials(address), error };
-        let connector =
-            connector(address).map_err(ExporterBuildError::InvalidConfiguration).map_err(failed)?;
+        let connector = collector::connector(address)
+            .map_err(ExporterBuildError::InvalidConfiguration)
+            .map_err(failed)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let mut exporter = {
             let _entered = runtime.enter();
@@ -172,64 +170,6 @@ fn size_bytes(span: &SpanData) -> usize {
         + state.split_terminator(',').count() * STATE_MEMBER_BYTES
 }
 
-/// Returns the way to the collector. The scheme alone decides on TLS, so `https` never falls back to plaintext.
-fn connector(address: &str) -> Result<Connector, String> {
-    let connector = Connector::of_endpoint(address).map_err(|error| root_cause(&error))?;
-    let connector = connector.with(|endpoint| endpoint.connect_timeout(SEND_TIMEOUT));
-    let scheme = address.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
-    match scheme.as_deref() {
-        None | Some("http" | "unix") => Ok(connector),
-        Some("https") => {
-            let files = ClientFiles {
-                ca: file_in("CERTIFICATE"),
-                cert: file_in("CLIENT_CERTIFICATE"),
-                key: file_in("CLIENT_KEY"),
-                skip_verify: false,
-            };
-            if files.cert.is_some() != files.key.is_some() {
-                let both =
-                    "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE and OTEL_EXPORTER_OTLP_CLIENT_KEY";
-                return Err(format!("a certificate needs its key; set both {both}"));
-            }
-            // An expired certificate must fail the export, and not the start of the member.
-            let tls = ClientTls::from_files_on_demand(&files).map_err(|error| error.to_string())?;
-            Ok(connector.tls(tls))
-        }
-        Some(other) => Err(format!("the scheme {other} is unknown; use http or https")),
-    }
-}
-
-/// Returns an address for the logs. A URL may have a password before its host.
-fn without_credentials(address: &str) -> String {
-    let Some((before, host)) = address.rsplit_once('@') else { return address.to_owned() };
-    before
-        .split_once("://")
-        .map_or_else(|| host.to_owned(), |(scheme, _)| format!("{scheme}://{host}"))
-}
-
-fn file_in(option: &str) -> Option<PathBuf> {
-    exporter_variable(option, |name| env::var(name).ok()).map(PathBuf::from)
-}
-
-/// Returns the value of a standard variable. The form for traces takes precedence over the one for all signals.
-fn exporter_variable(option: &str, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
-    let value = |infix| variable(&format!("OTEL_EXPORTER_OTLP_{infix}{option}"));
-    ["TRACES_", ""].into_iter().filter_map(value).find(|value| !value.is_empty())
-}
-
-/// Returns the URL of the collector that OpenTelemetry's variables name, if they name one.
-///
-/// As OpenTelemetry specifies, an endpoint without a scheme means TLS unless the variable `INSECURE` is true.
-pub(crate) fn collector_in(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
-    let endpoint = exporter_variable("ENDPOINT", &variable)?;
-    if endpoint.contains("://") {
-        return Some(endpoint);
-    }
-    let insecure = exporter_variable("INSECURE", &variable);
-    let is_plain = insecure.is_some_and(|text| text.eq_ignore_ascii_case("true"));
-    Some(format!("{}://{endpoint}", if is_plain { "http" } else { "https" }))
-}
-
 #[cfg(test)]
 mod tests {
     use opentelemetry::trace::{Span as _, Tracer as _, TracerProvider as _};
@@ -259,20 +199,5 @@ mod tests {
         assert_eq!(queue.take_batch().unwrap().len(), 1);
         // No thread would answer the flush.
         let _ = provider.shutdown_with_timeout(Duration::ZERO);
-    }
-
-    #[test]
-    fn endpoint_without_scheme_means_tls_unless_insecure() {
-        let url = |variables: &[(&str, &str)]| {
-            collector_in(|name| {
-                let option = name.strip_prefix("OTEL_EXPORTER_OTLP_")?;
-                Some(variables.iter().find(|(known, _)| *known == option)?.1.to_owned())
-            })
-        };
-        assert_eq!(url(&[]), None);
-        assert_eq!(url(&[("ENDPOINT", "a:1")]).unwrap(), "https://a:1");
-        assert_eq!(url(&[("ENDPOINT", "a:1"), ("INSECURE", "True")]).unwrap(), "http://a:1");
-        let secure = [("ENDPOINT", "a:1"), ("TRACES_ENDPOINT", "https://b"), ("INSECURE", "true")];
-        assert_eq!(url(&secure).unwrap(), "https://b");
     }
 }

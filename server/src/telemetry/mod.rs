@@ -16,7 +16,7 @@ mod register;
 pub(crate) mod stages;
 mod traces;
 
-pub(crate) use exporter::{collector_in, name_member};
+pub(crate) use exporter::name_member;
 pub use grpc::{GrpcMetrics, MethodKind, MethodMetrics, code_name};
 pub use log::{LogConfig, LogDialect, LogError, LogFormat, LogOutput};
 pub use log::{init as init_logs, init_in_dialect as init_logs_in_dialect};
