@@ -123,8 +123,11 @@ impl Observer<'_> {
             cluster.as_ref().and_then(|found| found.status.as_ref()?.cluster_id.as_ref());
         let may_be_plaintext = is_single && backup.store().encryption.is_none();
         let may_be_foreign = saved_id.is_some() && saved_id != present_id;
-        if is_running && (may_be_plaintext || may_be_foreign) {
-            let api = self.api::<QuorateBackupSchedule>();
+        let api = self.api::<QuorateBackupSchedule>();
+        if is_running && may_be_plaintext {
+            // The schedule of another cluster may share the target.
+            schedules = api.find_all(&ListParams::default()).await?.items;
+        } else if is_running && may_be_foreign {
             schedules = find_for_cluster(&api, &backup.spec.cluster_ref.name).await?.items;
         }
         let service = self.service(cluster.as_ref().filter(|_| run.is_none())).await?;

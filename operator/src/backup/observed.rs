@@ -40,8 +40,8 @@ pub(super) struct ObservedBackup {
     pub(super) service: ClientService,
     /// The Job with the name of the backup.
     pub(super) run: Option<Run>,
-    /// The schedules that may name the cluster. Only read for an unfinished backup that is single and has no key, or whose
-    /// Job has reported another cluster ID than the present one.
+    /// Only read for an unfinished backup. If it is single and has no key, these are all schedules of the namespace. If
+    /// its Job has reported another cluster ID than the present one, they include the schedules of its cluster.
     pub(super) schedules: Vec<QuorateBackupSchedule>,
     /// Only read while the backup is unfinished.
     pub(super) cluster: Option<QuorateCluster>,

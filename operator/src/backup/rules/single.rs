@@ -11,7 +11,7 @@ use super::provenance::{self, Provenance};
 use crate::api::keys::{ORIGIN, RESULT, SCHEDULE_LABEL};
 use crate::api::times::AnyTime;
 use crate::api::v1alpha1::{
-    BackupStatus, LastBackup, QuorateBackup, QuorateBackupSchedule, QuorateCluster,
+    BackupStatus, LastBackup, QuorateBackup, QuorateBackupSchedule, QuorateCluster, SecretEntry,
 };
 use crate::backup::forecast::address;
 use crate::backup::observed::{ObservedBackup, Run};
@@ -22,7 +22,7 @@ use crate::backup::state::{
     obstacle, revision, settings_error,
 };
 use crate::backup::{job, readiness};
-use crate::job_state::End;
+use crate::job_state::{End, JobPhase};
 use crate::owners::{belongs_to, owned_by};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -164,16 +164,21 @@ fn advance(observed: &ObservedBackup, plan: &mut Plan, now: Timestamp) -> Backup
             };
             (Some(End::Failed), Some(text))
         }
-        None => match forgotten_key(observed).filter(|_| !is_plaintext_usual(observed)) {
-            Some(advice) => {
-                (Some(End::Failed), Some(format!("this backup would be plaintext, but {advice}")))
-            }
+        None => match plaintext_refusal(observed) {
+            Some(refusal) => (Some(End::Failed), Some(refusal)),
             None => (None, start(observed, &location, plan)),
         },
         Some(run) if !is_job_of(&run.job, backup) => {
             let text =
                 format!("the Job {name} belongs to something else; give the backup another name");
             (Some(End::Failed), Some(text))
+        }
+        // One `kubectl apply` may create the backup just before the schedule. The Job has stored nothing yet, so its
+        // deletion loses nothing. The backup fails only in the next pass, because nobody would stop the Job of a failed
+        // backup if this deletion did not succeed.
+        Some(run) if has_not_begun(run) && plaintext_refusal(observed).is_some() => {
+            plan.require(Action::delete(&run.job));
+            (None, None)
         }
         Some(Run { job, outcome }) if outcome.end == Some(End::Complete) => {
             let report = outcome.success.clone().unwrap_or_default();
@@ -226,46 +231,64 @@ fn describe_kept_snapshot(status: &mut BackupStatus, outcome: &Outcome, backup: 
     }
 }
 
-/// Returns the schedules that save the cluster of a single plain backup to the same target.
+/// Returns the schedules of any cluster that save to the target of a single plain backup.
 fn schedules_beside(observed: &ObservedBackup) -> impl Iterator<Item = &QuorateBackupSchedule> {
     let backup = &observed.backup;
     let is_plain =
         !backup.labels().contains_key(SCHEDULE_LABEL) && backup.store().encryption.is_none();
-    observed.schedules.iter().filter(move |schedule| {
-        is_plain
-            && schedule.spec.cluster_ref == backup.spec.cluster_ref
-            && address(&schedule.spec.target) == address(&backup.spec.target)
-    })
+    let target = address(&backup.spec.target);
+    observed
+        .schedules
+        .iter()
+        .filter(move |schedule| is_plain && address(&schedule.spec.target) == target)
 }
 
-/// Returns whether a schedule already saves this cluster to the same target without a key. Then a single plain backup
+/// Returns whether a schedule keeps saving this cluster to the same target without a key. Then a single plain backup
 /// exposes nothing new.
 fn is_plaintext_usual(observed: &ObservedBackup) -> bool {
     schedules_beside(observed).any(|schedule| {
         let has_saved =
             schedule.status.as_ref().is_some_and(|status| status.last_success.is_some());
-        has_saved && schedule.store().encryption.is_none()
+        let is_active = has_saved && !schedule.spec.suspend;
+        let is_of_cluster = schedule.spec.cluster_ref == observed.backup.spec.cluster_ref;
+        is_active && is_of_cluster && schedule.store().encryption.is_none()
     })
 }
 
-/// Names the key that a plain backup seems to lack.
+/// Names the key that a plain backup seems to lack. A schedule of the backup's own cluster has the likeliest key.
 ///
 /// The backup cannot take that key by itself: its spec is immutable, and a restore looks for the key only there.
 fn forgotten_key(observed: &ObservedBackup) -> Option<String> {
-    schedules_beside(observed).find_map(|schedule| {
-        let secret = &schedule.store().encryption?.secret_ref.name;
-        Some(format!(
-            "the schedule {} encrypts its backups in the same target; save another with the Secret {secret} in \
-             encryption.secretRef",
-            schedule.name_any()
-        ))
-    })
+    let keys = schedules_beside(observed)
+        .filter_map(|schedule| Some((schedule, &schedule.store().encryption?.secret_ref)));
+    let (schedule, SecretEntry { name, key }) = keys.min_by_key(|(schedule, _)| {
+        schedule.spec.cluster_ref != observed.backup.spec.cluster_ref
+    })?;
+    Some(format!(
+        "the schedule {} encrypts its backups in the same target; save another with \
+         `encryption: {{secretRef: {{name: {name}, key: {key}}}}}`",
+        schedule.name_any()
+    ))
 }
 
-/// The schedule may have got its key after the Job had started.
+/// Returns why a backup must upload nothing.
+fn plaintext_refusal(observed: &ObservedBackup) -> Option<String> {
+    let advice = forgotten_key(observed).filter(|_| !is_plaintext_usual(observed))?;
+    Some(format!("this backup would be plaintext, but {advice}"))
+}
+
+/// The schedule may have got its key after the Job's pod had started.
 fn plaintext_warning(observed: &ObservedBackup) -> Option<String> {
     let advice = forgotten_key(observed)?;
     Some(format!("this backup is plaintext, but {advice}, and delete this file"))
+}
+
+/// Returns whether the first pod of a Job has yet to start.
+fn has_not_begun(Run { job, outcome }: &Run) -> bool {
+    let failed_pods = job.status.as_ref().and_then(|status| status.failed).unwrap_or(0);
+    matches!(outcome.state.phase, JobPhase::Waiting(_))
+        && failed_pods == 0
+        && outcome.fault.is_none()
 }
 
 /// Creates the Job of a backup, or returns why that has to wait.

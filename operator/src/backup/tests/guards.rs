@@ -93,10 +93,36 @@ async fn plain_backup_beside_an_encrypting_schedule_gets_no_job() {
     site.single("beside", "b", None).await;
     let status = &site.kube.get(BACKUPS, "beside")["status"];
     assert_eq!(status["phase"], "Failed");
-    assert_says(&status["message"], "the Secret age in encryption.secretRef");
+    assert_says(&status["message"], "`encryption: {secretRef: {name: age, key: key}}`");
     assert!(site.kube.list("jobs").iter().all(|job| job["metadata"]["name"] != "beside"));
 
     // Only the Job can see the snapshots in another target.
     site.single("elsewhere", "other", None).await;
     assert!(refuses_plaintext(&site.job_pod("elsewhere")));
+}
+
+#[tokio::test]
+async fn only_an_active_plain_schedule_of_its_cluster_excuses_a_plain_backup() {
+    let site = Site::new(json!({})).await;
+    site.save("plain").await;
+    let spec = json!({
+        "clusterRef": {"name": "other"},
+        "schedule": "0 3 * * *",
+        "target": {"s3": {"bucket": "b", "prefix": "/"}},
+        "encryption": {"secretRef": {"name": "keys", "key": "backups"}},
+    });
+    site.kube.create(SCHEDULES, json!({"metadata": {"name": "sealed"}, "spec": spec}));
+    site.single("usual", "b", None).await;
+    assert!(site.job_pod("usual").is_object());
+
+    let spec = json!({"clusterRef": {"name": "other"}, "target": {"s3": {"bucket": "b"}}});
+    site.kube.create(BACKUPS, json!({"metadata": {"name": "foreign"}, "spec": spec}));
+    site.change(SCHEDULES, json!({"suspend": true})).await;
+    site.single("unusual", "b", None).await;
+    for name in ["foreign", "unusual"] {
+        let status = &site.kube.get(BACKUPS, name)["status"];
+        assert!(status["phase"] == "Failed" && site.job_pod(name).is_null(), "{name}: {status}");
+        assert_says(&status["message"], "the schedule sealed encrypts");
+        assert_says(&status["message"], "{name: keys, key: backups}");
+    }
 }

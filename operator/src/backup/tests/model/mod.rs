@@ -7,6 +7,7 @@ mod cache;
 mod checks;
 mod events;
 mod operator;
+mod plain_backup;
 mod world;
 
 use self::cache::Cache;
