@@ -77,7 +77,8 @@ class AdviceScenarios:
             def is_advised():
                 warns(pod, "FailedMount")
                 until(30, "the record names this pod", lambda: failure_record(pod)["pod"] == uids(name)[pod])
-                if "replace-member=" in conditions(name)["Ready"]["message"]:
+                is_successor = uids(name)[pod] != first["pod"]
+                if is_successor and "replace-member=" in conditions(name)["Ready"]["message"]:
                     return True
                 kubectl("delete", "events", f"--field-selector=involvedObject.name={pod}")
                 kubectl("delete", "pod", pod)

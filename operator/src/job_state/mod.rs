@@ -346,6 +346,6 @@ fn has_phase(pod: &Pod, phase: &str) -> bool {
     pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some(phase)
 }
 
-fn pod_condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
+pub(crate) fn pod_condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
     pod.status.as_ref()?.conditions.as_ref()?.iter().find(|found| found.type_ == type_)
 }

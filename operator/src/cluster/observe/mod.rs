@@ -82,11 +82,8 @@ async fn find_obstacle(client: &Client, children: &Children) -> Option<String> {
     for pod in &children.pods {
         if let Some(mut obstacle) = obstacles::of_pod(client, pod).await.or_else(|| last_exit(pod))
         {
-            let unbound = children
-                .claim_of(pod)
-                .filter(|it| it.spec.as_ref().is_some_and(|spec| spec.volume_name.is_none()));
-            if let Some(claim) = unbound
-                && let Some((_, warning)) = obstacles::warning(client, claim).await
+            if let Some(claim) = children.claim_of(pod)
+                && let Some(warning) = obstacles::of_claim(client, pod, claim).await
             {
                 obstacle = format!("PVC {}: {warning}", claim.name_any());
             }

@@ -7,6 +7,7 @@ use kube::{Client, ResourceExt as _};
 use crate::cluster::children::{is_ready, last_exit, ordinal_of, pod_condition, server_status};
 use crate::cluster::state::{Outages, Overdue, Subject};
 use crate::cluster::volume_failure::{History, VolumeFailure};
+use crate::job_state::node_of;
 use crate::obstacles;
 
 /// A healthy pod may need this long to get its node and its volume, however short `repair.after` is.
@@ -67,9 +68,18 @@ async fn volume_state(
     let state = server_status(pod).and_then(|status| status.state.as_ref());
     let is_running = is_ready(pod) || state.is_some_and(|state| state.running.is_some());
     let Some(claim) = claim.filter(|_| !is_running) else { return VolumeState::default() };
-    let Some(events) = obstacles::history(client, pod).await else {
+
+    // An Event carries its own time, so a failure loses nothing if it is read late. But a volume that has already failed
+    // is followed from pod to pod without a pause, or the advice in the status would vanish with each new pod.
+    let noted = VolumeFailure::noted_on(claim);
+    let is_followed = noted.is_some() && node_of(pod).is_some();
+    let events = match is_followed || obstacles::is_setup_overdue(pod, now) {
+        true => obstacles::history(client, pod).await,
+        false => None,
+    };
+    let Some(events) = events else {
         // The unread Events may prove a mount, so the record stays but justifies nothing.
-        return VolumeState { record: VolumeFailure::noted_on(claim), obstacle: None };
+        return VolumeState { record: noted, obstacle: None };
     };
     let history = History { pod, claim, events: &events, now };
     let record = history.failure();
