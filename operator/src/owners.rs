@@ -1,5 +1,6 @@
 //! Tells the owner of a Kubernetes object, and whether the object matches its manifest. Pure.
 
+use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::{Resource, ResourceExt as _};
 use serde_json::{Value, json};
@@ -10,6 +11,16 @@ use crate::values::hash;
 pub(crate) fn owned_by(owner: &impl Resource<DynamicType = ()>, name: &str) -> ObjectMeta {
     let owner_references = owner.controller_owner_ref(&()).map(|owner| vec![owner]);
     ObjectMeta { name: Some(name.to_owned()), owner_references, ..Default::default() }
+}
+
+/// Returns a Job that is deleted with its owners, but has no controller.
+///
+/// Kubernetes finds the Jobs of a CronJob by the name of their controller, whatever its kind. A schedule has the name of
+/// its CronJob, and so may a cluster or a backup. That CronJob would warn `UnexpectedJob` about a Job of these, take its
+/// success for a backup, and count it against its history limits.
+pub(crate) fn uncontrolled_job(mut metadata: ObjectMeta, spec: JobSpec) -> Job {
+    metadata.owner_references.iter_mut().flatten().for_each(|owner| owner.controller = None);
+    Job { metadata, spec: Some(spec), status: None }
 }
 
 /// Returns whether an object belongs to the owner with this UID. Names do not tell: a deleted cluster of the same

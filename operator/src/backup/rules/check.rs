@@ -4,7 +4,6 @@
 //! writes nothing. With [`CHECKS_TARGET_VARIABLE`], the Job succeeds if the target responds that the snapshot is missing.
 //! Images up to 0.4 ignore the variable and fail, so their fault must tell a missing snapshot from a missing bucket.
 
-use k8s_openapi::api::batch::v1::Job;
 use kube::ResourceExt as _;
 use quorate_proto::jobs::{CHECKS_TARGET_VARIABLE, Fault};
 use serde_json::json;
@@ -17,7 +16,7 @@ use crate::backup::observed::Run;
 use crate::backup::plan::Action;
 use crate::backup::state::{has_ended, is_saved};
 use crate::job_state::{End, JobFailure, NODE_PATIENCE};
-use crate::owners::{belongs_to, owned_by};
+use crate::owners::{belongs_to, owned_by, uncontrolled_job};
 use crate::values::hash;
 
 /// The deadline removes the pod, so it must leave time to report a pod that has waited too long for a node.
@@ -100,5 +99,5 @@ fn start(draft: &mut Draft, cluster: &QuorateCluster, name: &str) -> Option<Stri
     draft.place(&mut spec, store.target);
     let mut metadata = owned_by(draft.schedule, name);
     metadata.labels = Some([(CHECKS_LABEL.to_owned(), draft.schedule.name_any())].into());
-    draft.plan.attempt(Action::create(&Job { metadata, spec: Some(spec), status: None }))
+    draft.plan.attempt(Action::create(&uncontrolled_job(metadata, spec)))
 }

@@ -1,6 +1,6 @@
 //! Builds and applies the CronJobs of a schedule, and finds out why one starts no Job.
 
-use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job, JobSpec, JobTemplateSpec};
+use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, JobSpec, JobTemplateSpec};
 use k8s_openapi::api::core::v1::ObjectFieldSelector;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
@@ -22,7 +22,7 @@ use crate::backup::state::{
     ClientService, has_ended, is_saved, lack_of_quorum, location, settings_error,
 };
 use crate::backup::{job, names};
-use crate::owners::{belongs_to, is_orphan, owned_by, to_apply};
+use crate::owners::{belongs_to, is_orphan, owned_by, to_apply, uncontrolled_job};
 use crate::pods;
 use crate::values::hash;
 
@@ -220,10 +220,9 @@ pub(super) fn start_first(
     for reference in metadata.owner_references.iter_mut().flatten() {
         // On OpenShift, blocking needs a right to the finalizers of CronJobs.
         reference.block_owner_deletion = None;
-        // A CronJob raises the warning `UnexpectedJob` for each Job that it controls, but has not created.
-        reference.controller = None;
     }
-    let refusal = draft.plan.attempt(Action::create(&Job { metadata, spec, status: None }));
+    let job = uncontrolled_job(metadata, spec.unwrap_or_default());
+    let refusal = draft.plan.attempt(Action::create(&job));
     draft.health.warn(refusal.map(|it| format!("the first backup does not start: {it}")));
 }
 

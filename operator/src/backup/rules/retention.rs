@@ -30,7 +30,7 @@ use crate::backup::settings::{self, knows_archives, knows_keys};
 use crate::backup::state::{archive, has_ended, is_deleting, is_saved, is_unwanted, location};
 use crate::backup::{backoff, job, names};
 use crate::job_state::{End, end_of};
-use crate::owners::{belongs_to, owned_by};
+use crate::owners::{belongs_to, owned_by, uncontrolled_job};
 
 /// The Jobs of a schedule that delete at the same time. Many backups may be due after the operator was away.
 const DELETIONS_MAX: usize = 5;
@@ -263,7 +263,7 @@ impl Pruner<'_, '_> {
         if !is_deleting(backup) {
             self.draft.plan.require(Action::note(backup, json!({"deleting": true})));
         }
-        self.draft.plan.attempt(Action::create(&Job { metadata, spec: Some(spec), status: None }))
+        self.draft.plan.attempt(Action::create(&uncontrolled_job(metadata, spec)))
     }
 
     /// Returns the Job that deletes a snapshot. The command itself spares the chunks that the other bases need.

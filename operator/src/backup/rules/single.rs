@@ -23,7 +23,7 @@ use crate::backup::state::{
 };
 use crate::backup::{job, readiness};
 use crate::job_state::{End, JobPhase};
-use crate::owners::{belongs_to, owned_by};
+use crate::owners::{belongs_to, owned_by, uncontrolled_job};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::backup) enum Stage {
@@ -318,7 +318,7 @@ fn start(observed: &ObservedBackup, location: &str, plan: &mut Plan) -> Option<S
     }
     let mut metadata = owned_by(backup, &backup.name_any());
     metadata.annotations = Some(provenance::annotations(cluster));
-    plan.attempt(Action::create(&Job { metadata, spec: Some(spec), status: None }))
+    plan.attempt(Action::create(&uncontrolled_job(metadata, spec)))
 }
 
 /// Returns an error if a cluster has no member of this name.

@@ -13,7 +13,7 @@ fn refuses_plaintext(pod: &Value) -> bool {
 
 impl Site {
     /// Creates a plain backup. The schedule has the bucket `b`.
-    async fn single(&self, name: &str, bucket: &str, member: Option<&str>) {
+    pub(super) async fn single(&self, name: &str, bucket: &str, member: Option<&str>) {
         let spec = json!({"clusterRef": {"name": "demo"}, "target": {"s3": {"bucket": bucket}}, "member": member});
         self.kube.create(BACKUPS, json!({"metadata": {"name": name}, "spec": spec}));
         self.settle().await;

@@ -207,6 +207,21 @@ async fn objects_of_backups_follow_common_labels() {
 }
 
 #[tokio::test]
+async fn no_cron_job_can_take_a_job_of_the_operator_for_its_own() {
+    let site = Site::new(json!({})).await;
+    let mut jobs = site.kube.list("jobs");
+    site.single("nightly", "b", None).await;
+    site.save("old").await;
+    site.save("new").await;
+    jobs.extend(["nightly", "old-delete"].map(|name| site.kube.get("jobs", name)));
+    assert_eq!(jobs.len(), 3, "the check, a single backup and a deletion");
+    for job in jobs {
+        let owner = &job["metadata"]["ownerReferences"][0];
+        assert!(owner["uid"].is_string() && owner["controller"].is_null(), "{job}");
+    }
+}
+
+#[tokio::test]
 async fn missing_bucket_denies_ready_until_it_exists() {
     let site = Site::new(json!({"continuous": null})).await;
     assert_eq!(site.ready(), json!(["False", "CheckingTarget"]));

@@ -20,6 +20,7 @@ use crate::backup::job;
 use crate::cluster::decide::bootstrap;
 use crate::cluster::desired::{Cluster, map};
 use crate::cluster::inventory::{Volume, template_name};
+use crate::owners::uncontrolled_job;
 use crate::pods;
 use crate::values::{Version, bytes, hash, version};
 
@@ -73,7 +74,7 @@ pub(crate) fn restoring(
     // Selectors find the members' pods by the cluster's labels, so the Job must not have those labels.
     metadata.labels = Some(BTreeMap::new());
     metadata.annotations = Some(map(&[(TEMPLATE_LABEL, &cluster.restore_settings())]));
-    Job { metadata, spec: Some(spec), status: None }
+    uncontrolled_job(metadata, spec)
 }
 
 /// Returns a Job that restores `location` as the only member of a cluster.
@@ -192,7 +193,7 @@ pub(crate) fn job(cluster: &Cluster, volume: &Volume, mut spec: JobSpec) -> Job 
     // Selectors find the members' pods by the cluster's labels, so the Job must not have those labels.
     metadata.labels = None;
     metadata.annotations = Some(map(&[(JOB_CLAIM, &volume.uid)]));
-    Job { metadata, spec: Some(spec), status: None }
+    uncontrolled_job(metadata, spec)
 }
 
 /// Returns whether the tag of an image names a version without `resume`. With any other old image, the Job fails.
@@ -242,7 +243,7 @@ pub(crate) fn resuming(
         (TEMPLATE_LABEL, &resume_settings(cluster, from, choice)),
         (SEARCHED, &bootstrap::place(&from.target)),
     ]));
-    Job { metadata, spec: Some(spec), status: None }
+    uncontrolled_job(metadata, spec)
 }
 
 /// Returns whether a Job of [`resuming`] has the choice of a user.

@@ -51,6 +51,7 @@ use crate::cluster::decide::bootstrap::{self, AttemptState, inert, place};
 use crate::cluster::desired::{Cluster, map};
 use crate::cluster::manifests::jobs;
 use crate::conditions;
+use crate::owners::uncontrolled_job;
 use crate::values::{Version, hash, version};
 
 const DRY_RUN_FLAG: &str = "--dry-run";
@@ -214,7 +215,7 @@ impl Facts<'_> {
         };
         let secrets = self.secrets.as_ref().map(|all| (SECRET_VERSIONS.to_owned(), with_key(all)));
         metadata.annotations.insert(hashes).extend(secrets);
-        Job { metadata, spec: Some(spec), status: None }
+        uncontrolled_job(metadata, spec)
     }
 
     /// Returns a result with the latest end that an archiver has reported.
