@@ -3,7 +3,7 @@
 //! The pod is built like the pod of a backup Job. It alone has the credentials, so the operator learns about the
 //! archive from the pod's `/status`. Stopping the archiver deletes only the Deployment.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::apps::v1::{
     Deployment, DeploymentSpec, DeploymentStrategy, RollingUpdateDeployment,
@@ -15,12 +15,16 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt as _;
+use serde_json::json;
 
+use super::backoff::SecretVersions;
 pub(crate) use super::names::archive_name;
 pub(crate) use super::settings::knows_archives;
-use super::{job, names, settings};
-use crate::api::keys::{ARCHIVER_LABEL, ARCHIVER_PORT, KEY_VERSION, READ_ONLY_ROOT, SCRATCH};
-use crate::api::v1alpha1::{QuorateBackupSchedule, QuorateCluster};
+use super::{backoff, job, names, settings};
+use crate::api::keys::{
+    ARCHIVER_LABEL, ARCHIVER_PORT, CREDENTIAL_VERSIONS, KEY_VERSION, READ_ONLY_ROOT, SCRATCH,
+};
+use crate::api::v1alpha1::{QuorateBackupSchedule, QuorateCluster, Store};
 use crate::owners::owned_by;
 use crate::pods;
 
@@ -40,6 +44,8 @@ pub(super) struct Form<'a> {
     pub(super) guards_plaintext: bool,
     /// The resource version of the Secret with the key. A change restarts the archiver.
     pub(super) key_version: Option<&'a str>,
+    /// The resource versions of its other Secrets. A change restarts the archiver too.
+    pub(super) credentials: Option<&'a SecretVersions>,
 }
 
 pub(super) fn pod_annotation<'a>(deployment: &'a Deployment, key: &str) -> Option<&'a String> {
@@ -50,8 +56,9 @@ pub(super) fn deployment(
     schedule: &QuorateBackupSchedule,
     cluster: &QuorateCluster,
     found: Option<&Deployment>,
-    Form { holds_volume, is_read_only, guards_plaintext, key_version }: Form,
+    form: Form,
 ) -> Deployment {
+    let Form { holds_volume, is_read_only, guards_plaintext, .. } = form;
     let target = &schedule.spec.target;
     let mut args = vec!["follow".to_owned(), names::archive_location(schedule)];
     let interval = schedule.spec.continuous.as_ref().and_then(|it| it.interval.as_ref());
@@ -89,13 +96,8 @@ pub(super) fn deployment(
     let labels = BTreeMap::from([(ARCHIVER_LABEL.to_owned(), schedule.name_any())]);
     let JobSpec { mut template, .. } = job;
     template.metadata.get_or_insert_default().labels.get_or_insert_default().extend(labels.clone());
-    // A running archiver still has the key of a deleted Secret, and a restarted one would not.
-    let key_version = key_version.or_else(|| Some(pod_annotation(found?, KEY_VERSION)?.as_str()));
-    if let Some(version) = key_version.filter(|_| schedule.store().encryption.is_some()) {
-        let annotations =
-            template.metadata.get_or_insert_default().annotations.get_or_insert_default();
-        annotations.insert(KEY_VERSION.to_owned(), version.to_owned());
-    }
+    let annotations = template.metadata.get_or_insert_default().annotations.get_or_insert_default();
+    annotations.extend(secret_annotations(schedule, cluster, found, form));
     let mut metadata = owned_by(schedule, &names::archiver(schedule));
     metadata.labels = Some(labels.clone());
     metadata.annotations =
@@ -109,6 +111,47 @@ pub(super) fn deployment(
         ..Default::default()
     };
     Deployment { metadata, spec, status: None }
+}
+
+/// Returns the annotations by which a changed Secret restarts the archiver, which reads its Secrets only at its start.
+///
+/// A running archiver still has the content of a deleted Secret, and a restarted one would not. So a Secret that is
+/// missing, or whose version is unknown, keeps the version that the Deployment has.
+fn secret_annotations(
+    schedule: &QuorateBackupSchedule,
+    cluster: &QuorateCluster,
+    found: Option<&Deployment>,
+    form: Form,
+) -> BTreeMap<String, String> {
+    let noted = |key| Some(pod_annotation(found?, key)?.as_str());
+    let mut annotations = BTreeMap::new();
+    let key_version = form.key_version.or(noted(KEY_VERSION));
+    if let Some(version) = key_version.filter(|_| schedule.store().encryption.is_some()) {
+        annotations.insert(KEY_VERSION.to_owned(), version.to_owned());
+    }
+
+    let noted_versions: BTreeMap<String, String> = noted(CREDENTIAL_VERSIONS)
+        .and_then(|text| serde_json::from_str(text).ok())
+        .unwrap_or_default();
+    let with_version = |name: String| {
+        let current = form.credentials.and_then(|versions| versions.0.get(&name)?.as_ref());
+        let version = current.or(noted_versions.get(&name))?;
+        Some((name, version))
+    };
+    let names = credential_secrets(schedule, cluster).into_iter();
+    let versions = BTreeMap::from_iter(names.filter_map(with_version));
+    if !versions.is_empty() {
+        annotations.insert(CREDENTIAL_VERSIONS.to_owned(), json!(versions).to_string());
+    }
+    annotations
+}
+
+/// Returns the Secret of the target, and the Secrets that the cluster's settings add to each Job.
+pub(super) fn credential_secrets(
+    schedule: &QuorateBackupSchedule,
+    cluster: &QuorateCluster,
+) -> BTreeSet<String> {
+    backoff::secrets_of(cluster, Store::plain(&schedule.spec.target))
 }
 
 /// `Recreate` waits until the old pod is gone, which a pod on a dead node never is. Two archivers may share an archive,
@@ -187,7 +230,7 @@ fn scratch_mib(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::Value;
 
     use super::*;
     use crate::backup::tests::objects::schedule;

@@ -20,6 +20,7 @@ use quorate_proto::jobs::ArchiverStatus;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
+use super::archiver::credential_secrets;
 use super::backoff::{self, SecretVersions};
 use super::cron::longest_gap_s;
 use super::observed::{
@@ -155,7 +156,7 @@ impl Observer<'_> {
         let (jobs, held_volumes, archiver, service) = tokio::join!(
             Box::pin(self.jobs(schedule, &backups)),
             Box::pin(self.held_volumes(targets)),
-            Box::pin(self.archiver(schedule)),
+            Box::pin(self.archiver(schedule, cluster.as_ref())),
             Box::pin(self.service(cluster.as_ref())),
         );
         let schedule = schedule.clone();
@@ -178,11 +179,18 @@ impl Observer<'_> {
         Ok(ClientService::of(cluster, found.as_ref()))
     }
 
-    async fn archiver(&self, schedule: &QuorateBackupSchedule) -> ObservedArchiver {
+    async fn archiver(
+        &self,
+        schedule: &QuorateBackupSchedule,
+        cluster: Option<&QuorateCluster>,
+    ) -> ObservedArchiver {
         let deployment = self.api::<Deployment>().get_opt(&names::archiver(schedule)).await;
         ObservedArchiver {
             deployment: deployment.map_err(|error| error.to_string()),
-            surroundings: self.surroundings(schedule).await.map_err(|error| error.to_string()),
+            surroundings: self
+                .surroundings(schedule, cluster)
+                .await
+                .map_err(|error| error.to_string()),
         }
     }
 
@@ -286,7 +294,11 @@ impl Observer<'_> {
         ))
     }
 
-    async fn surroundings(&self, schedule: &QuorateBackupSchedule) -> kube::Result<Surroundings> {
+    async fn surroundings(
+        &self,
+        schedule: &QuorateBackupSchedule,
+        cluster: Option<&QuorateCluster>,
+    ) -> kube::Result<Surroundings> {
         if schedule.spec.continuous.is_none() || schedule.spec.suspend {
             return Ok(Surroundings::default());
         }
@@ -297,13 +309,19 @@ impl Observer<'_> {
         };
         let own =
             ListParams::default().labels(&format!("{ARCHIVER_LABEL}={}", schedule.name_any()));
-        let pods = self.api::<Pod>().find_all(&own).await?.into_iter();
-        let staying = pods.filter(|pod| pod.metadata.deletion_timestamp.is_none());
+        let secrets =
+            cluster.map(|cluster| credential_secrets(schedule, cluster)).unwrap_or_default();
+        let pods = self.api::<Pod>();
+        let (pods, credentials) = tokio::join!(
+            pods.find_all(&own),
+            secret_versions(self.client, self.namespace, &secrets)
+        );
+        let staying = pods?.into_iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
         let pod = match staying.max_by_key(Pod::creation_timestamp) {
             Some(pod) => Some(self.archiver_pod(pod).await),
             None => None,
         };
-        Ok(Surroundings { access, key_version, pod, must_await_turn: false })
+        Ok(Surroundings { access, key_version, credentials, pod, must_await_turn: false })
     }
 
     async fn access(&self, target: &Target) -> kube::Result<Access> {
@@ -353,7 +371,7 @@ impl Observer<'_> {
     }
 }
 
-/// Looks up the versions of Secrets. A failed request leaves its version unknown, which only prolongs a pause.
+/// Looks up the versions of Secrets. A failed request leaves its version unknown, which only delays a retry or a restart.
 pub(crate) async fn secret_versions(
     client: &Client,
     namespace: &str,

@@ -121,6 +121,8 @@ pub(super) struct Surroundings {
     pub(super) access: Access,
     /// The resource version of the Secret with the key, if that Secret exists.
     pub(super) key_version: Option<String>,
+    /// The resource versions of the archiver's other Secrets.
+    pub(super) credentials: SecretVersions,
     /// The newest pod that is not terminating.
     pub(super) pod: Option<ArchiverPod>,
     /// Whether a working archiver has to wait before it restarts, because other archivers may be restarting.

@@ -140,7 +140,7 @@ fn run(
     };
     let is_desired = schedule.spec.continuous.is_some() && !schedule.spec.suspend;
     let Some(cluster) = cluster.filter(|_| is_desired) else { return stop(draft, None) };
-    let Surroundings { access, key_version, pod, must_await_turn } =
+    let Surroundings { access, key_version, credentials, pod, must_await_turn } =
         draft.observed.archiver.surroundings.as_ref()?;
     if let Some(problem) = obstacle(cluster, *access) {
         return stop(draft, Some(problem));
@@ -157,6 +157,7 @@ fn run(
         is_read_only: needs_read_only_root(found, pod),
         guards_plaintext: guards_plaintext(draft, found, &location),
         key_version: key_version.as_deref(),
+        credentials: Some(credentials),
     };
     // Invalid settings must not replace a pod that works.
     let mut refused = settings_error(cluster);
@@ -198,6 +199,8 @@ fn working(pod: Option<&ArchiverPod>) -> Option<&ArchiverStatus> {
 }
 
 /// Returns whether an archiver would go on with the same cluster, archive and key, as after an upgrade of the operator.
+///
+/// New credentials can wait too, as long as the old ones work. Many schedules may share their Secret.
 fn can_wait(found: &Deployment, desired: &Deployment, pod: Option<&ArchiverPod>) -> bool {
     let essentials = |deployment: &Deployment| {
         let pod = deployment.spec.template.spec.as_ref()?;
@@ -282,12 +285,9 @@ fn observation(
     let cause = match pod {
         Some(ArchiverPod { status: Some(status), fault, .. }) => {
             let mut report = status.clone();
-            // A pod reads its Secret only at its start, and the operator does not read the Secret at all.
             if let (Some(problem), Some(Fault::Denied)) = (&mut report.problem, fault) {
                 *problem = format!(
-                    "the target refuses its credentials; after a change of their Secret, run `kubectl -n {} rollout \
-                     restart deployment/{name}`: {problem}",
-                    draft.schedule.namespace().unwrap_or_default()
+                    "the target refuses its credentials; correct their Secret or their permissions: {problem}"
                 );
             }
             report.problem = report.problem.or(known_problem);

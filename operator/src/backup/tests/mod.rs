@@ -456,6 +456,32 @@ async fn rotation_restarts_the_archiver_but_loss_does_not() {
 }
 
 #[tokio::test]
+async fn changed_credentials_restart_the_archiver_but_their_loss_does_not() {
+    let site = Site::new(json!({})).await;
+    let token =
+        json!({"name": "TOKEN", "valueFrom": {"secretKeyRef": {"name": "own", "key": "token"}}});
+    site.change(CLUSTERS, json!({"jobs": {"podTemplate": {"env": [token]}}})).await;
+    for (secret, version, restarts) in [
+        ("s3", Some("1"), true),
+        ("s3", Some("1"), false),
+        ("s3", Some("2"), true),
+        ("own", Some("3"), true),
+        ("unrelated", Some("4"), false),
+        ("s3", None, false),
+        ("s3", Some("5"), true),
+    ] {
+        let before = site.archiver();
+        let object = json!({"metadata": {"name": secret, "resourceVersion": version}});
+        match version {
+            Some(_) => site.kube.create("secrets", object),
+            None => site.kube.delete("secrets", secret),
+        };
+        site.settle().await;
+        assert_eq!(site.archiver() != before, restarts, "{secret} {version:?}");
+    }
+}
+
+#[tokio::test]
 async fn old_image_stops_all_writers_of_plaintext() {
     let site = Site::new(json!({})).await;
     site.change(CLUSTERS, json!({"image": {"tag": "0.2.0"}})).await;

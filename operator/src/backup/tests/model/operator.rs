@@ -146,9 +146,13 @@ impl Objects {
                 fault: None,
             }
         });
-        let surroundings =
-            Surroundings { key_version: Some("1".to_owned()), pod, ..Default::default() };
         let version = |name: &str| (name.to_owned(), Some(self.secret_version.to_string()));
+        let surroundings = Surroundings {
+            key_version: Some("1".to_owned()),
+            credentials: SecretVersions([version("s3")].into()),
+            pod,
+            ..Default::default()
+        };
         Observed {
             service: self.service(),
             schedule: schedule.clone(),
