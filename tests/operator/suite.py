@@ -74,6 +74,7 @@ from evidence import EvidenceScenarios  # noqa: E402
 from gitops import GitOpsScenarios  # noqa: E402
 from growth import GrowthScenarios  # noqa: E402
 from history import HistoryScenarios, check_variable  # noqa: E402
+from jobs import JobScenarios  # noqa: E402
 from kube import (  # noqa: E402
     CONTEXT, MANIFESTS, NAMESPACE, TOP, Failure, annotate, apply, check, claims, cluster, conditions, events, follow, get,
     inside, iptables_for, is_ipv6, kubectl, patch, pods, ready, reported, rolled, run, uids, until,
@@ -110,7 +111,7 @@ class Suite(
     EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
     ManualScenarios, RollbackScenarios, TakeoverScenarios, AccidentScenarios, AlertScenarios, HistoryScenarios,
-    LostJobScenarios, AdviceScenarios, RoutineScenarios, UserSecretScenarios,
+    LostJobScenarios, AdviceScenarios, RoutineScenarios, UserSecretScenarios, JobScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -780,10 +781,14 @@ GROUPS = [
     ["stranded_restore_in_place", "mistyped_class_in_roll"],
     ["passing_mount_failure", "recurring_mount_failure", "multi_attach", "foreign_finalizer", "replace_only_member"],
     ["refused_step", "evict_crashing_member", "mistyped_size", "mistyped_class", "rollout_restart", "quiet_first_backup"],
+    # The first holds up all pulls on its node.
+    ["slow_pull", "namesake", "new_credentials"],
+    # This counts the requests of the whole operator.
+    ["unread_events"],
     ["lose_everything"],
     ["manual"],
     # These end the operator or nodes, so nothing else runs meanwhile.
-    ["export_rollback"], ["upgrade_operator"], ["colocated"], ["lose_zone"], ["evicted_restore"],
+    ["export_rollback"], ["unusable_collector"], ["upgrade_operator"], ["colocated"], ["lose_zone"], ["evicted_restore"],
     ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
     ["lose_archiver"], ["slow_disk"], ["cut_off"], ["quotas"], ["alerts"],
     ["static_volume"], ["away"], ["idle"], ["switch"], ["interrupt_rotation"], ["expire"], ["restore_in_place"],
@@ -800,6 +805,7 @@ NEED_LAB = [
     "unmountable", "unmountable_majority", "lose_zone", "colocated", "rewritten_config_map",
     "stranded_backup", "stranded_restore", "restore_without_node", "evicted_jobs",
     "stranded_restore_in_place", "mistyped_class_in_roll",
+    "slow_pull", "namesake", "new_credentials",
     "change_class", "mistyped_class", "mistyped_size", "recurring_mount_failure",
 ]
 # These start dozens of clusters, so they need optimized members, and run only if the command line names them.

@@ -66,10 +66,13 @@ EXPECTED: dict[str, Expected] = {
     "schedule": {"charted": NONE},
     "service_settings": {"routed": NONE},
     "sidecar": {"meshed": NONE},
+    "slow_pull": {"pulling": NONE},
     "small_volume": {"cramped": NONE},
     "staged_user": {"staging*": NONE},
     "switch": {"switched": NONE},
     "unenforced_users": {"lenient": NONE},
+    "unread_events": {"unplaceable": NONE},
+    "unusable_collector": {"traced-*": NONE},
     "users": {"teams": NONE},
     # Restarts without a spare member
     "budget": {"held": OUTAGE | {"StepFailed"}},
@@ -148,6 +151,8 @@ EXPECTED: dict[str, Expected] = {
     "loud": {"loud": SCHEDULE | {"BackupFailed"}},
     # The scenario uninstalls the chart while a backup may run.
     "manual": {"demo": SCHEDULE | {"BackupFailed"}, "restored": {"NewerBackup"}},
+    "namesake": {"namesake*": {"BackupFailed"}},
+    "new_credentials": {"rekeyed": SCHEDULE},
     "old_bootstrap": {"dated": {"NewerBackup"}},
     "plugin": {"daily": SCHEDULE},
     "plugin_loss": {"gone": NONE, "quorate-list*": NONE},
