@@ -31,7 +31,7 @@ monitoring:
   # The namespaces with clusters, if Prometheus keeps each ServiceMonitor and rule to its own namespace (OpenShift).
   namespaces: []
 
-# An OpenTelemetry collector for traces of reconciles, like http://collector:4317. It takes OTLP by gRPC.
+# An OpenTelemetry collector for traces of reconciles, like https://collector:4317. It takes OTLP by gRPC.
 tracesEndpoint: ""
 
 # The remaining values apply only to the operator's own pods.
