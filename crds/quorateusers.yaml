@@ -54,6 +54,11 @@ spec:
                 required:
                 - name
                 type: object
+              exportToNamespace:
+                description: "The namespace of the application, if it is another one. The operator also writes the data to the Secret `secretName` there. That Secret must exist, with the annotation `quorate.io/secret-for: NAMESPACE/NAME`, which names this QuorateUser. Once set, the field cannot change."
+                maxLength: 63
+                pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                type: string
               login:
                 description: "A name and a password with the same permissions as the certificate. The cluster needs `auth.enabled`, and for clients without a certificate `tls.clientAuth: Optional`."
                 properties:
@@ -94,7 +99,10 @@ spec:
                 type: object
               permissions:
                 default: []
-                description: The keys that the user may access. Overlapping permissions add up.
+                description: >-
+                  The keys that the user may access. Overlapping permissions add up. If they
+                  limit the user, it gets its first certificate only from a cluster with `auth.enabled`
+                  or `tls.allowPlaintext`.
                 items:
                   properties:
                     access:
@@ -114,6 +122,45 @@ spec:
                   type: object
                 maxItems: 100
                 type: array
+              secretMetadata:
+                description: >-
+                  Labels and annotations for this Secret alone. They take precedence over the
+                  cluster's `commonMetadata`.
+                properties:
+                  annotations:
+                    additionalProperties:
+                      maxLength: 4096
+                      type: string
+                    description: Additional annotations. The same keys are ignored.
+                    maxProperties: 64
+                    type: object
+                    x-kubernetes-validations:
+                    - message: >-
+                        a key is a name like team or example.com/team, with at most 63 letters, digits,
+                        '-', '_' and '.' after the slash
+                      rule: >-
+                        self.all(key,
+                        key.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-_.A-Za-z0-9]{0,61}[A-Za-z0-9])?$') &&
+                        !key.matches('^[^/]{254}'))
+                  labels:
+                    additionalProperties:
+                      maxLength: 63
+                      pattern: ^([A-Za-z0-9]([-_.A-Za-z0-9]*[A-Za-z0-9])?)?$
+                      type: string
+                    description: >-
+                      Additional labels. The keys of the operator and of Kubernetes' controllers are
+                      ignored, such as `quorate.io/*` and `app.kubernetes.io/instance`.
+                    maxProperties: 64
+                    type: object
+                    x-kubernetes-validations:
+                    - message: >-
+                        a key is a name like team or example.com/team, with at most 63 letters, digits,
+                        '-', '_' and '.' after the slash
+                      rule: >-
+                        self.all(key,
+                        key.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-_.A-Za-z0-9]{0,61}[A-Za-z0-9])?$') &&
+                        !key.matches('^[^/]{254}'))
+                type: object
               secretName:
                 description: >-
                   The Secret that the operator creates, with `endpoint`, `ca.crt`, `tls.crt` and
@@ -128,6 +175,12 @@ spec:
             - clusterRef
             - secretName
             type: object
+            x-kubernetes-validations:
+            - message: >-
+                exportToNamespace cannot be changed or removed, because the exported
+                certificate would stay valid; delete the QuorateUser, which revokes the certificate, and
+                create it again
+              rule: "!has(oldSelf.exportToNamespace) || has(self.exportToNamespace) && self.exportToNamespace == oldSelf.exportToNamespace"
           status:
             default:
               conditions:
@@ -138,6 +191,11 @@ spec:
                 type: Ready
               observedGeneration: -1
             properties:
+              certifiedBy:
+                description: >-
+                  The cluster from which the user has last got a certificate. That cluster keeps
+                  renewing the certificate, even without `auth.enabled`.
+                type: string
               conditions:
                 default: []
                 description: "`Ready`: the Secret gives access. `Enforced`: the access is limited to `spec.permissions`."
