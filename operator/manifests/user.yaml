@@ -1,4 +1,4 @@
-# An application's access to the cluster demo. The permissions apply once the cluster has `auth.enabled`.
+# An application's access to the cluster demo. The cluster needs `auth.enabled`, or this user gets no certificate.
 apiVersion: quorate.io/v1alpha1
 kind: QuorateUser
 metadata:

@@ -603,6 +603,23 @@ tests:
               runbook: docs/monitoring.md#quoratenewerbackup
       - {alertname: QuorateNewerBackup, eval_time: 8m}
 
+  - name: limited users have full access until auth is on, while another cluster switches to TLS quickly
+    interval: 1m
+    input_series:
+      - {series: 'quorate_cluster_unenforced_users{namespace="shop",cluster="demo"}', values: 2x20 0x5}
+      - {series: 'quorate_cluster_unenforced_users{namespace="shop",cluster="other"}', values: 0x8 1x10 0x7}
+    alert_rule_test:
+      - {alertname: QuorateUsersNotEnforced, eval_time: 14m}
+      - alertname: QuorateUsersNotEnforced
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo}
+            exp_annotations:
+              summary: Users with limited permissions have full access to cluster shop/demo, because its auth is off.
+              action: Run `kubectl -n shop get qu`.
+              runbook: docs/monitoring.md#quorateusersnotenforced
+      - {alertname: QuorateUsersNotEnforced, eval_time: 23m}
+
   - name: the check of fromNewest keeps failing, while a new cluster soon has its first backup
     interval: 1m
     input_series:

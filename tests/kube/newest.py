@@ -35,6 +35,7 @@ INVALID: list[tuple[str, Json, str]] = [
     ("qc/store", {"commonMetadata": {"labels": {"a b": "c"}}}, "a key is a name"),
     ("qbs/nightly", {"target": {"volumeClaim": {"name": "second"}}}, "name exactly one of"),
     ("qu/shop", {"secretName": "other"}, "the Secret of a user cannot change"),
+    ("qu/billing", {"exportToNamespace": None}, "exportToNamespace cannot be changed or removed"),
     ("quoratequota/shop", {"clusterRef": {"name": "other"}}, "the cluster of a quota cannot change"),
 ]
 

@@ -236,6 +236,14 @@ groups:
           summary: The archive of backup schedule {{ or $labels.exported_namespace $labels.namespace }}/{{ $labels.schedule }} has corrupt or missing objects.
           action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} describe qbs {{ $labels.schedule }}`.
           runbook: docs/monitoring.md#quoratearchivedefective
+      - alert: QuorateUsersNotEnforced
+        expr: max by (namespace, exported_namespace, cluster, quoratecluster) (quorate_cluster_unenforced_users) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Users with limited permissions have full access to cluster {{ or $labels.exported_namespace $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }}, because its auth is off.
+          action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} get qu`.
+          runbook: docs/monitoring.md#quorateusersnotenforced
       - alert: QuorateNewerBackup
         expr: max by (namespace, exported_namespace, cluster, quoratecluster) (quorate_cluster_newer_backup) == 1
         labels: {severity: critical}
