@@ -40,8 +40,8 @@ pub(super) struct ObservedBackup {
     pub(super) service: ClientService,
     /// The Job with the name of the backup.
     pub(super) run: Option<Run>,
-    /// The schedules that may name the cluster. Only read for an unfinished backup that is single and has no key, or whose
-    /// Job has reported another cluster ID than the present one.
+    /// Only read for an unfinished backup. If it is single and has no key, these are all schedules of the namespace. If
+    /// its Job has reported another cluster ID than the present one, they include the schedules of its cluster.
     pub(super) schedules: Vec<QuorateBackupSchedule>,
     /// Only read while the backup is unfinished.
     pub(super) cluster: Option<QuorateCluster>,
@@ -121,6 +121,8 @@ pub(super) struct Surroundings {
     pub(super) access: Access,
     /// The resource version of the Secret with the key, if that Secret exists.
     pub(super) key_version: Option<String>,
+    /// The resource versions of the archiver's other Secrets.
+    pub(super) credentials: SecretVersions,
     /// The newest pod that is not terminating.
     pub(super) pod: Option<ArchiverPod>,
     /// Whether a working archiver has to wait before it restarts, because other archivers may be restarting.

@@ -207,6 +207,21 @@ async fn objects_of_backups_follow_common_labels() {
 }
 
 #[tokio::test]
+async fn no_cron_job_can_take_a_job_of_the_operator_for_its_own() {
+    let site = Site::new(json!({})).await;
+    let mut jobs = site.kube.list("jobs");
+    site.single("nightly", "b", None).await;
+    site.save("old").await;
+    site.save("new").await;
+    jobs.extend(["nightly", "old-delete"].map(|name| site.kube.get("jobs", name)));
+    assert_eq!(jobs.len(), 3, "the check, a single backup and a deletion");
+    for job in jobs {
+        let owner = &job["metadata"]["ownerReferences"][0];
+        assert!(owner["uid"].is_string() && owner["controller"].is_null(), "{job}");
+    }
+}
+
+#[tokio::test]
 async fn missing_bucket_denies_ready_until_it_exists() {
     let site = Site::new(json!({"continuous": null})).await;
     assert_eq!(site.ready(), json!(["False", "CheckingTarget"]));
@@ -438,6 +453,32 @@ async fn rotation_restarts_the_archiver_but_loss_does_not() {
     site.settle().await;
     assert_eq!(version(), "2");
     assert_says(&site.message(), "the Secret age of encryption.secretRef does not exist");
+}
+
+#[tokio::test]
+async fn changed_credentials_restart_the_archiver_but_their_loss_does_not() {
+    let site = Site::new(json!({})).await;
+    let token =
+        json!({"name": "TOKEN", "valueFrom": {"secretKeyRef": {"name": "own", "key": "token"}}});
+    site.change(CLUSTERS, json!({"jobs": {"podTemplate": {"env": [token]}}})).await;
+    for (secret, version, restarts) in [
+        ("s3", Some("1"), true),
+        ("s3", Some("1"), false),
+        ("s3", Some("2"), true),
+        ("own", Some("3"), true),
+        ("unrelated", Some("4"), false),
+        ("s3", None, false),
+        ("s3", Some("5"), true),
+    ] {
+        let before = site.archiver();
+        let object = json!({"metadata": {"name": secret, "resourceVersion": version}});
+        match version {
+            Some(_) => site.kube.create("secrets", object),
+            None => site.kube.delete("secrets", secret),
+        };
+        site.settle().await;
+        assert_eq!(site.archiver() != before, restarts, "{secret} {version:?}");
+    }
 }
 
 #[tokio::test]
