@@ -9,7 +9,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client, Resource as _};
-use quorate_operator::api::cluster::QuorateCluster;
+use quorate_operator::api::v1alpha1::QuorateCluster;
 use tokio::time::{Instant, sleep, timeout};
 
 /// A refusal that lasts longer belongs into the status of each cluster.

@@ -16,13 +16,13 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::api::v1alpha1::QuorateUser;
 use crate::backup::{self, Restarts};
-use crate::cache::{Pass, Polling};
+use crate::cache::{Cache, Pass, Polling};
 use crate::cluster::secure::users::report_missing_cluster;
 use crate::cluster::{self, quotas};
 use crate::context::Context;
 use crate::metrics;
 use crate::queue::{Key, Limits, Next, Queue, RESYNC, jittered};
-use crate::user_secrets::Pollers;
+use crate::user_secrets::{Pollers, UserSecrets};
 use crate::watches::{self, ClusterMeta, LinkedBackup, LinkedSchedule, Queues, Stores, Watched};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -55,12 +55,20 @@ const QUOTAS: Limits =
     Limits { polling: Polling { recreated: RECREATED, ..Polling::NEVER }, ..UNPOLLED };
 const UNPOLLED: Limits = Limits { timeout: TIMEOUT, cache_age: RESYNC, polling: Polling::NEVER };
 
-/// Reconciles everything until the process is asked to end.
-pub async fn run(context: Arc<Context>) {
-    run_with(context, true).await;
+/// Reconciles one cluster once, without a watch or a queue.
+///
+/// # Errors
+/// The API server did not respond.
+pub async fn reconcile_once(context: &Context, namespace: &str, name: &str) -> kube::Result<()> {
+    let pass = Pass::new(context, Cache::new(), None);
+    let secrets = Arc::new(UserSecrets::unpolled(context.client.clone(), namespace));
+    let key = (namespace.to_owned(), name.to_owned());
+    cluster::reconcile_pass(&pass, &key, &secrets, true).await.map(drop)
 }
 
-/// As [`run`], with the default of `podTemplate.fixedUser` for new clusters.
+/// Reconciles everything until the process is asked to end.
+///
+/// `has_fixed_user` is the default of `podTemplate.fixedUser` for new clusters.
 ///
 /// Dropping the future ends all reconciles.
 pub async fn run_with(context: Arc<Context>, has_fixed_user: bool) {

@@ -8,7 +8,6 @@
 //!
 //! ```text
 //! operator/src/
-//!   compat/                                 the Rust API of earlier releases; the operator itself never uses it
 //!   main, controller, watches               start the process, and watch objects
 //!   plugin/                                 `kubectl quorate`, which runs kubectl and reads the kinds by their types
 //!   cluster/mod                             the phases of a reconcile
@@ -34,7 +33,6 @@ pub mod api;
 pub mod backup;
 mod cache;
 pub mod cluster;
-mod compat;
 mod conditions;
 pub mod context;
 pub mod controller;
@@ -52,8 +50,10 @@ mod pods;
 mod queue;
 pub mod rights;
 pub mod telemetry;
+#[cfg(test)]
+mod tests;
 mod user_secrets;
-mod values;
+pub mod values;
 mod watches;
 
 pub use plugin::run_plugin;

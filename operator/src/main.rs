@@ -13,7 +13,7 @@ use clap::{Parser, Subcommand};
 use k8s_openapi::api::core::v1::LocalObjectReference;
 use kube::runtime::events::{Recorder, Reporter};
 use opentelemetry_sdk::trace::SdkTracerProvider;
-use quorate_operator::api::cluster::{Image, PullPolicy};
+use quorate_operator::api::v1alpha1::{Image, PullPolicy};
 use quorate_operator::context::Context;
 use quorate_operator::lease::WorkLease;
 use quorate_operator::{api, controller, metrics, rights, telemetry};

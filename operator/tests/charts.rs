@@ -5,8 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use quorate_operator::api::backup::QuorateBackupSchedule;
-use quorate_operator::api::cluster::QuorateCluster;
+use quorate_operator::api::v1alpha1::{QuorateBackupSchedule, QuorateCluster};
 use serde_json::{Value, json};
 
 const OPERATOR: &str = "charts/quorate-operator";

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::Resource;
-use quorate_operator::api::backup::{QuorateBackup, QuorateBackupSchedule, Retention};
-use quorate_operator::api::cluster::QuorateCluster;
 use quorate_operator::api::crds;
-use quorate_operator::api::user::QuorateUser;
+use quorate_operator::api::v1alpha1::{
+    QuorateBackup, QuorateBackupSchedule, QuorateCluster, QuorateQuota, QuorateUser, Retention,
+};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -110,9 +110,10 @@ fn read_later_object<K: Resource<DynamicType = ()> + DeserializeOwned>() {
 }
 
 #[test]
-fn released_types_read_objects_with_later_fields() {
+fn kinds_read_objects_with_later_fields() {
     read_later_object::<QuorateCluster>();
     read_later_object::<QuorateBackup>();
     read_later_object::<QuorateBackupSchedule>();
     read_later_object::<QuorateUser>();
+    read_later_object::<QuorateQuota>();
 }

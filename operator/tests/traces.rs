@@ -1,16 +1,15 @@
 //! A collector of OpenTelemetry receives a reconcile with its steps.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 
 use http::{Method, Request, Response, StatusCode};
 use kube::Client;
 use kube::client::Body;
 use kube::runtime::events::{Recorder, Reporter};
 use quorate_harness::collector;
-use quorate_operator::api::cluster::Image;
-use quorate_operator::cluster::reconcile;
+use quorate_operator::api::v1alpha1::Image;
 use quorate_operator::context::Context;
+use quorate_operator::controller::reconcile_once;
 use quorate_operator::telemetry;
 use serde_json::{Value, json};
 use tracing::instrument::WithSubscriber as _;
@@ -64,8 +63,7 @@ async fn trace_shows_reconcile_with_its_steps() {
         identity: "test".to_owned(),
         watch_namespace: None,
     };
-    let object = Arc::new(serde_json::from_value(cluster()).unwrap());
-    let reconciled = reconcile(object, Arc::new(context));
+    let reconciled = reconcile_once(&context, "default", "demo");
     reconciled.with_subscriber(telemetry::subscriber(Some(&traces))).await.unwrap();
     tokio::task::spawn_blocking(move || traces.shutdown()).await.unwrap().unwrap();
 

@@ -27,7 +27,6 @@ use crate::api::v1alpha1::{
     Encryption, PodSettings, QuorateBackupSchedule, QuorateCluster, ReplacedId, SecretEntry, Store,
     Target,
 };
-pub use crate::compat::backup::spec;
 use crate::pods;
 use crate::values::hash;
 

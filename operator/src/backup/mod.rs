@@ -58,8 +58,6 @@ pub(crate) use restarts::Restarts;
 pub(crate) use schedule::reconcile_pass as reconcile_schedule_pass;
 pub(crate) use state::snapshot;
 
-pub use crate::compat::backup::{reconcile, reconcile_schedule};
-
 const WHILE_RUNNING: Duration = Duration::from_secs(3);
 
 /// Starts the Job of a backup, or records how it ended, in a fresh or a cached pass.

@@ -354,15 +354,10 @@ fn response(status: StatusCode, body: Vec<u8>) -> Response<Body> {
 /// One run of a reconcile.
 pub(crate) struct Pass {
     pub(crate) context: Arc<Context>,
-    route: Option<Arc<Route>>,
+    route: Arc<Route>,
 }
 
 impl Pass {
-    /// Returns a fresh pass that leaves no cache.
-    pub(crate) fn uncached(context: Arc<Context>) -> Self {
-        Self { context, route: None }
-    }
-
     /// Returns a pass that fills the cache, or with `polling` a cached pass.
     ///
     /// The caller must drop a cached pass once the cache is [invalidated](Cache::invalidated).
@@ -372,16 +367,16 @@ impl Pass {
         let shared = route.clone();
         let service = tower::service_fn(move |request| shared.clone().send(request));
         let client = Client::new(service, context.client.default_namespace());
-        Self { context: Arc::new(context.with_client(client)), route: Some(route) }
+        Self { context: Arc::new(context.with_client(client)), route }
     }
 
     /// Returns a client for work that outlasts this pass.
     pub(crate) fn server(&self) -> Client {
-        self.route.as_ref().map_or(&self.context.client, |route| &route.server).clone()
+        self.route.server.clone()
     }
 
     pub(crate) fn is_cached(&self) -> bool {
-        self.route.as_ref().is_some_and(|route| route.polling.is_some())
+        self.route.polling.is_some()
     }
 
     /// Ends a cached pass here, so that the code after this call runs only on fresh reads. A fresh pass follows at once.
@@ -389,8 +384,8 @@ impl Pass {
     /// In a cached pass this future never completes, and the queue drops the reconcile. The client of a cached pass ends
     /// it in the same way at each write. An error in its place would reach code that reports failures in the status.
     pub(crate) async fn end_if_cached(&self) {
-        if let Some(route) = self.route.as_ref().filter(|_| self.is_cached()) {
-            route.give_up().await
+        if self.is_cached() {
+            self.route.give_up().await
         }
     }
 
@@ -402,12 +397,12 @@ impl Pass {
 
     /// Makes the next pass a fresh one.
     pub(crate) fn discard_cache(&self) {
-        self.route.iter().for_each(|route| route.cache.invalidate());
+        self.route.cache.invalidate();
     }
 
     /// Lets a cached pass write a status. The caller has checked that only measured figures have changed there.
     pub(crate) fn allow_figures(&self) {
-        self.route.iter().for_each(|route| route.allows_figures.store(true, Ordering::Relaxed));
+        self.route.allows_figures.store(true, Ordering::Relaxed);
     }
 }
 

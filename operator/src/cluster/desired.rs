@@ -40,9 +40,6 @@ pub(crate) struct Cluster {
 }
 
 /// The part of the spec that decides about steps.
-///
-/// This type is released, so it cannot gain a field. Further settings reach the decision through
-/// [`Circumstances`](super::decide::Circumstances).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredMembers {
     pub replicas: u32,

@@ -3,9 +3,6 @@
 //! An *ordinal* is the number at the end of a pod's name. It ties a pod, its PVC and its member together: the member of
 //! ordinal 2 has the peer URL of pod `NAME-2`. The operator never identifies a member by its name or by its position in
 //! a list.
-//!
-//! These types are released, and cannot gain a field. A further fact goes into `state::Observation`, and reaches the rules
-//! through `decide::Circumstances`, as the set `blocked` does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -55,17 +55,6 @@ pub(crate) enum Next {
     Idle(Duration, Option<Monitor>),
 }
 
-impl From<Next> for Action {
-    fn from(next: Next) -> Self {
-        match next {
-            Next::Event => Self::await_change(),
-            Next::Step(pause) | Next::Poll(pause) | Next::Refresh(pause) | Next::Idle(pause, _) => {
-                Self::requeue(pause)
-            }
-        }
-    }
-}
-
 /// The settings of the queue of one kind.
 #[derive(Clone, Copy)]
 pub(crate) struct Limits {

@@ -22,8 +22,8 @@ const WITH_IO: &[&[&str]] = &[
         "bin/",
         "plugin",
         "plugin/",
-        "compat",
-        "compat/",
+        "tests",
+        "tests/",
     ],
     &["watches", "watches/"],
     &["cluster"],
@@ -121,36 +121,6 @@ const WRITES: &[&str] = &[
     ".remove(",
     ".auth(",
 ];
-/// The folder with the released types. Its tests and its forwarders may use anything.
-const COMPAT: &str = "compat";
-/// The binary is a crate of its own, and sees only the released names.
-const BINARY: &[&str] = &["main", "admission", "connections", "kubeconfig"];
-/// The paths under which `compat` is re-exported. Code that names one of them would work on an incomplete type.
-const RELEASED_PATHS: &[&str] = &[
-    "api/backup",
-    "api/bootstrap",
-    "api/cluster",
-    "api/pods",
-    "api/restore",
-    "api/security",
-    "api/user",
-    "backup/job/spec",
-    "backup/reconcile",
-    "backup/reconcile_schedule",
-    "cluster/bootstrap",
-    "cluster/build",
-    "cluster/decide/Decision",
-    "cluster/decide/decide",
-    "cluster/evidence",
-    "cluster/plan",
-    "cluster/reconcile",
-    "cluster/security",
-    "cluster/status/Facts",
-    "cluster/status/failed",
-    "cluster/status/status",
-    "cluster/step",
-    "cluster/validate",
-];
 /// Searches in a text. A search for a reference is one in a set, and passes.
 const SEARCHES: &[&str] =
     &[".contains(", ".starts_with(", ".matches(", ".split_once(\"", ".find(\""];
@@ -201,15 +171,10 @@ fn paths(code: &str) -> Vec<String> {
 }
 
 /// Returns the paths that the shipped code of a module names, from the root of the crate and with `/`.
-///
-/// A public re-export of `compat` only keeps a released path, so it does not count.
 fn named_paths(modules: &Modules, module: &str) -> Vec<String> {
     let lines: Vec<&str> = modules[module].shipped().map(|(_, line)| line).collect();
     // A visibility imports nothing.
     let code = lines.join("\n").replace("pub(in crate::", "pub(in ");
-    let is_reexport = |statement: &&str| statement.trim().starts_with("pub use crate::compat::");
-    let code: String =
-        code.split_inclusive(';').filter(|statement| !is_reexport(statement)).collect();
     let absolute = |path: &String| {
         let mut place: Vec<&str> = module.split('/').collect();
         for part in path.split("::") {
@@ -235,19 +200,6 @@ fn imports<'a>(modules: &Modules<'a>, module: &str) -> BTreeSet<&'a str> {
     let resolve =
         |path: &String| modules.keys().copied().filter(|name| is_within(path, name)).max();
     named_paths(modules, module).iter().filter_map(resolve).filter(|name| *name != module).collect()
-}
-
-fn uses_of_compat(modules: &Modules) -> Vec<String> {
-    let is_released =
-        |path: &String| RELEASED_PATHS.iter().chain([&COMPAT]).any(|name| is_within(path, name));
-    let mut found = Vec::new();
-    for (module, file) in modules {
-        if !is_within(module, COMPAT) && !BINARY.contains(module) {
-            let named = named_paths(modules, module).into_iter().filter(is_released);
-            found.extend(named.map(|path| format!("{}: names `{path}`", file.path)));
-        }
-    }
-    found
 }
 
 /// Returns the writes in [`OBSERVING`], and its imports of the phases that write.
@@ -305,7 +257,7 @@ fn io_below_the_line(modules: &Modules) -> Vec<String> {
 
 fn other_choices(modules: &Modules) -> Vec<String> {
     let mut found = Vec::new();
-    let may_ask = |module: &str| DECIDING.contains(&module) || is_within(module, COMPAT);
+    let may_ask = |module: &str| DECIDING.contains(&module);
     for (module, file) in modules.iter().filter(|(module, _)| !may_ask(module)) {
         let asked = imports(modules, module).into_iter().filter(|it| DECIDING[1..].contains(it));
         found.extend(asked.map(|name| format!("{}: imports `{name}`", file.path)));
@@ -351,9 +303,8 @@ fn spelled_keys(modules: &Modules) -> Vec<String> {
 #[test]
 fn every_rule_matches_a_file() {
     let modules = modules(Tree::of_the_project());
-    let mut names = [WITH_IO, WITHOUT_IO, &[DECIDING, RECONCILING, BINARY, &[KEYS, OBSERVING]]]
-        .concat()
-        .concat();
+    let mut names =
+        [WITH_IO, WITHOUT_IO, &[DECIDING, RECONCILING, &[KEYS, OBSERVING]]].concat().concat();
     names.retain(|name| {
         let is_folder =
             name.ends_with('/') && modules.keys().any(|module| module.starts_with(name));
@@ -387,12 +338,6 @@ fn lower_layers_do_no_io() {
 fn observing_writes_nothing() {
     let found = writes_while_observing(&modules(Tree::of_the_project()));
     assert_none(&found, "move the write to `prepare`, `secure`, `apply` or `execute`");
-}
-
-#[test]
-fn only_reexports_name_compat() {
-    let found = uses_of_compat(&modules(Tree::of_the_project()));
-    assert_none(&found, "use the complete type, for example from `api::v1alpha1`");
 }
 
 #[test]
@@ -431,13 +376,13 @@ fn rules_find_their_faults() {
     let files = [
         (
             "cluster/mod",
-            "use self::{\n    decide::members::plan,\n    status::{self, Inputs},\n};\npub use crate::compat::{\n    a,\n};\n",
+            "use self::{\n    decide::members::plan,\n    status::{self, Inputs},\n};\n",
         ),
         ("backup/check", "fn f() { a.contains(&b) && error.contains(\"NoSuchKey\") }\n"),
         ("cluster/decide/members", "fn f() { crate::cluster::status::g(Timestamp::now()) }\n"),
         ("cluster/status", "use crate::{cluster::decide::members, objects};\n// quorate.io/a\n"),
         ("cluster/observe/nodes", "use crate::cluster::apply::label;\nfn f() { api.patch(a) }\n"),
-        ("cluster/apply", "use crate::api::user::User;\nuse crate::compat::a;\n"),
+        ("cluster/apply", ""),
         (
             "objects",
             "const A: &str = \"a \\\n    quorate.io/b\";\n#[cfg(test)]\nuse crate::cluster;\n",
@@ -448,11 +393,6 @@ fn rules_find_their_faults() {
     let modules = modules(&tree);
     assert_eq!(upward_imports(&modules), ["operator/src/cluster/status.rs: imports `objects`"]);
     assert_eq!(writes_while_observing(&modules).len(), 2);
-    assert_eq!(
-        uses_of_compat(&modules),
-        ["api/user/User", "compat/a"]
-            .map(|path| format!("operator/src/cluster/apply.rs: names `{path}`"))
-    );
     assert_eq!(cycles(&modules).len(), 2);
     assert_eq!(io_below_the_line(&modules).len(), 1);
     assert_eq!(other_choices(&modules).len(), 2);

@@ -38,7 +38,7 @@ kind!(QuorateBackup, GeneratedBackup, BackupSpec, BackupStatus);
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("self == oldSelf").message("a backup cannot change; make another one"))]
-pub(crate) struct BackupSpec {
+pub struct BackupSpec {
     /// The cluster, in the same namespace.
     pub(crate) cluster_ref: LocalObjectReference,
     pub(crate) target: Target,
@@ -154,7 +154,7 @@ pub struct VolumeClaim {
 // The operator writes this by a merge patch, which removes a field by null. So it skips no field.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct BackupStatus {
+pub struct BackupStatus {
     /// `Running`, `Complete` or `Failed`. Automation should use the conditions.
     pub(crate) phase: Option<String>,
     /// The time at which the Job was created.

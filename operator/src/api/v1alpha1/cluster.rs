@@ -55,11 +55,11 @@ kind!(QuorateCluster, GeneratedCluster, ClusterSpec, ClusterStatus);
     printcolumn(name = "Message", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].message")
 )]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct ClusterSpec {
+pub struct ClusterSpec {
     /// Number of members, 1 to 9. Three members survive the loss of one, five the loss of two.
     #[serde(default = "three")]
     #[schemars(range(min = 1, max = 9))]
-    pub(crate) replicas: i32,
+    pub replicas: i32,
     #[serde(flatten)]
     pub(crate) pods: PodSettings,
     /// Settings of backup and restore Jobs, where they differ from the members'. A change restarts no member.

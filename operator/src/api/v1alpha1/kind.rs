@@ -8,10 +8,10 @@ macro_rules! kind {
     ($kind:ident, $generated:ident, $spec:ty, $status:ty) => {
         #[derive(Clone, Debug, PartialEq, kube::Resource)]
         #[resource(inherit = $generated)]
-        pub(crate) struct $kind {
-            pub(crate) metadata: kube::api::ObjectMeta,
-            pub(crate) spec: $spec,
-            pub(crate) status: Option<$status>,
+        pub struct $kind {
+            pub metadata: kube::api::ObjectMeta,
+            pub spec: $spec,
+            pub status: Option<$status>,
         }
 
         impl $kind {

@@ -30,7 +30,7 @@ mod security;
 mod user;
 
 pub use self::{
-    backup::*, bootstrap::*, cluster::*, cluster_status::*, pods::*, restore::*, schedule::*,
-    security::*, user::*,
+    backup::*, bootstrap::*, cluster::*, cluster_status::*, pods::*, quota::*, restore::*,
+    schedule::*, security::*, user::*,
 };
-pub(crate) use self::{encryption::*, hold::*, metadata::*, quota::*};
+pub(crate) use self::{encryption::*, hold::*, metadata::*};

@@ -42,9 +42,9 @@ kind!(QuorateBackupSchedule, GeneratedSchedule, ScheduleSpec, ScheduleStatus);
     printcolumn(name = "Last Gap", type_ = "string", json_path = ".status.continuous.lastGap")
 )]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct ScheduleSpec {
+pub struct ScheduleSpec {
     /// The cluster, in the same namespace.
-    pub(crate) cluster_ref: LocalObjectReference,
+    pub cluster_ref: LocalObjectReference,
     /// Cron expression for the backups: `0 3 * * *` is every night at three.
     pub(crate) schedule: String,
     /// Time zone of the schedules, such as `Europe/Berlin`. Default: that of the Kubernetes cluster.
@@ -78,12 +78,12 @@ impl QuorateBackupSchedule {
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct Retention {
+pub struct Retention {
     /// Number of successful backups to keep. Older ones are deleted, except the newest verified backup.
     // The API server warns about the format `uint32`.
     #[schemars(range(min = 1), extend("format" = "int64"))]
     #[serde(deserialize_with = "saturating_count")]
-    pub(crate) keep_last: u32,
+    pub keep_last: u32,
     /// Also deletes backups that are older than this, such as `30d` or `12h`. The newest backup and the newest
     /// verified backup stay.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -123,7 +123,7 @@ pub struct Continuous {
 // The operator writes this by a merge patch, which removes a field by null. So it skips no field.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct ScheduleStatus {
+pub struct ScheduleStatus {
     /// The start of the newest successful backup.
     pub(crate) last_success: Option<Time>,
     /// The end of the newest successful verification.

@@ -54,7 +54,7 @@ kind!(QuorateUser, GeneratedUser, UserSpec, UserStatus);
     has(self.exportToNamespace) && self.exportToNamespace == oldSelf.exportToNamespace")
     .message("exportToNamespace cannot be changed or removed, because the exported certificate would stay valid; delete the QuorateUser, which revokes the certificate, and create it again"))]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct UserSpec {
+pub struct UserSpec {
     /// The cluster, in the same namespace. It needs `tls.mode`. A change moves the user, with a new certificate.
     pub(crate) cluster_ref: LocalObjectReference,
     /// The Secret that the operator creates, with `endpoint`, `ca.crt`, `tls.crt` and `tls.key`.
@@ -129,7 +129,7 @@ pub enum Access {
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct UserStatus {
+pub struct UserStatus {
     /// Name of the user and its role in the cluster, and common name of its certificate.
     pub(crate) username: String,
     /// `Ready`: the Secret gives access. `Enforced`: the access is limited to `spec.permissions`.

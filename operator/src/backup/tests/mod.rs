@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use self::kubernetes::Kubernetes;
 use crate::api::keys::{CHECKS_LABEL, CLUSTER_LABEL, IMAGE, KEY_VERSION};
 use crate::api::v1alpha1::Image;
+use crate::cache::{Cache, Pass};
 use crate::context::Context;
 
 const SCHEDULES: &str = "quoratebackupschedules";
@@ -105,16 +106,23 @@ impl Site {
         site
     }
 
+    fn fresh_pass(&self) -> Pass {
+        Pass::new(&self.context, Cache::new(), None)
+    }
+
+    async fn reconcile_schedule(&self) {
+        let key = ("shop".to_owned(), "nightly".to_owned());
+        Box::pin(super::reconcile_schedule_pass(&self.fresh_pass(), &key, None)).await.unwrap();
+    }
+
     /// Reconciles until each object has seen the effects on the others.
     async fn settle(&self) {
-        fn object<T: serde::de::DeserializeOwned>(stored: &Value) -> Arc<T> {
-            Arc::new(serde_json::from_value(json!({"metadata": stored["metadata"]})).unwrap())
-        }
         for _ in 0..3 {
-            let schedule = object(&self.kube.get(SCHEDULES, "nightly"));
-            Box::pin(super::reconcile_schedule(schedule, self.context.clone())).await.unwrap();
+            self.reconcile_schedule().await;
             for backup in self.kube.list(BACKUPS) {
-                Box::pin(super::reconcile(object(&backup), self.context.clone())).await.unwrap();
+                let name = backup["metadata"]["name"].as_str().unwrap();
+                let key = ("shop".to_owned(), name.to_owned());
+                Box::pin(super::reconcile_pass(&self.fresh_pass(), &key)).await.unwrap();
             }
         }
     }

@@ -1,11 +1,8 @@
 //! Scripts for a status that describes the present.
 
-use std::sync::Arc;
-
-use serde_json::{from_value, json};
+use serde_json::json;
 
 use super::{BACKUPS, CLUSTERS, SAVED, SCHEDULES, Site, assert_says, key};
-use crate::backup::reconcile_schedule;
 
 #[tokio::test]
 async fn slow_server_and_many_jobs_starve_nothing() {
@@ -14,9 +11,7 @@ async fn slow_server_and_many_jobs_starve_nothing() {
     site.settle().await;
     site.kube.delete("cronjobs", "nightly");
     site.kube.delete("deployments", "nightly-archiver");
-    let schedule = from_value(json!({"metadata": {"namespace": "shop", "name": "nightly"}}));
-    let pass = Box::pin(reconcile_schedule(Arc::new(schedule.unwrap()), site.context.clone()));
-    let round_trips = site.kube.round_trips_of(pass).await;
+    let round_trips = site.kube.round_trips_of(site.reconcile_schedule()).await;
     assert!(round_trips < 20, "{round_trips} round trips of 3 s exceed the time of a pass");
     assert!(site.archiver().is_object() && site.cron_pod("nightly").is_object());
 }

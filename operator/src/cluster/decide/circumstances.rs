@@ -15,7 +15,7 @@ use crate::cluster::manifests::{self, successor};
 use crate::cluster::observed::Ordinal;
 use crate::cluster::state::{Applied, Observation, Subject};
 
-/// The facts and settings of a decision that the released types `Observed` and `DesiredMembers` have no field for.
+/// The facts and settings of a decision besides those in `Observed` and `DesiredMembers`.
 ///
 /// The planner's model test builds this value itself, so give a new field a value there too.
 #[derive(Clone, Debug, Default)]

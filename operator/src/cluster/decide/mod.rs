@@ -12,14 +12,14 @@
 //! | a peer URL has the wrong scheme | change the scheme; this also precedes a new learner |
 //! | otherwise | the reason of `members` or of TLS to wait, if there is one |
 
-pub(crate) mod bootstrap;
+pub mod bootstrap;
 pub(crate) mod circumstances;
-pub(crate) mod evidence;
+pub mod evidence;
 mod growth;
 pub(crate) mod members;
 mod restore;
 pub(super) mod rollback;
-pub(crate) mod step;
+pub mod step;
 #[cfg(test)]
 mod tests;
 pub(crate) mod wait;
@@ -37,7 +37,6 @@ use super::observed::{Observed, Set};
 use super::secure::progress::{Progress, blocked};
 use crate::api::reasons;
 use crate::api::v1alpha1::{Hold, Phase, RestoreStatus};
-pub use crate::compat::cluster::decide::{Decision, decide};
 
 /// The time after which a recorded step has certainly ended: the timeouts of the status write and of the step, plus a
 /// margin of one second.

@@ -7,7 +7,7 @@
 pub(super) mod adopt;
 mod defaults;
 pub(super) mod rollout;
-pub(crate) mod validate;
+pub mod validate;
 
 use kube::ResourceExt as _;
 

@@ -9,7 +9,7 @@
 //! | users of a cluster without auth | `issuance` | |
 //! | applications in other namespaces | | `exports` |
 //!
-//! A reconcile calls the methods of [`Security`] from top to bottom, and those in `accounts` after its step.
+//! A reconcile calls the methods of `Security` from top to bottom, and those in `accounts` after its step.
 
 pub mod access;
 mod accounts;
@@ -23,7 +23,7 @@ mod passwords;
 pub mod ports;
 pub(crate) mod progress;
 mod secrets;
-pub(crate) mod settings;
+pub mod settings;
 pub mod trust;
 pub(crate) mod users;
 

@@ -48,7 +48,6 @@ use crate::api::reasons;
 use crate::api::v1alpha1::{
     BootstrapPhase, BootstrapStatus, ClusterStatus, Phase, RECOVERABLE, SecurityStatus,
 };
-pub use crate::compat::cluster::status::{Facts, failed, status};
 use crate::conditions::{Finding, condition, condition_in};
 
 /// The type of the condition which says that `bootstrap.fromBackup` has passed over a newer backup.

@@ -4,9 +4,11 @@ mod access;
 mod certificates;
 mod switch;
 
-use quorate_operator::api::cluster::QuorateCluster;
-use quorate_operator::cluster::validate::{Cluster, Limits, validate};
 use serde_json::{Value, json};
+
+use crate::api::v1alpha1::QuorateCluster;
+use crate::cluster::desired::Cluster;
+use crate::cluster::prepare::validate::{Limits, validate};
 
 /// Returns the cluster `demo` in the namespace `shop`, with these fields in its spec.
 fn cluster(mut spec: Value) -> Cluster {
@@ -36,7 +38,7 @@ fn validation_errors_name_the_field() {
         (tls(json!({"extraNames": ["10.0.0"]})), "tls.extraNames"),
         (tls(json!({"caOverlap": "30d"})), "tls.caOverlap"),
     ] {
-        let found = cluster(spec).mistakes;
+        let found = cluster(spec).validation_errors;
         assert!(matches!(&found[..], [one] if one.starts_with(start)), "{start}: {found:?}");
     }
 }

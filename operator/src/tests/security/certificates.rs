@@ -1,14 +1,15 @@
 //! Renewal and rotation, with real certificates, late reloads and an operator that stops between two Secrets.
 
-use quorate_operator::cluster::security::certificates::{
-    Data, Files, Port, Renewal, Source, first, pair, supplied, text,
-};
-use quorate_operator::cluster::security::names::Names;
-use quorate_operator::cluster::security::trust::parse;
 use quorate_proto::etcdserverpb::TlsStatus;
 use quorate_transport::issue::{self, Leaf, Pair, Usage, Validity};
 use quorate_transport::verify;
 use serde_json::json;
+
+use crate::cluster::secure::certificates::{
+    Data, Files, Port, Renewal, Source, first, pair, supplied, text,
+};
+use crate::cluster::secure::names::Names;
+use crate::cluster::secure::trust::parse;
 
 const DAY_S: i64 = 86_400;
 const USER: &str = "k8s:shop:1";
@@ -29,7 +30,7 @@ impl World {
     fn new() -> Self {
         let tls = json!({"extraNames": ["KV.Example.com.", "2001:DB8:0::1"]});
         let renewal = Renewal {
-            names: Names::of(&super::cluster(json!({"tls": tls}))),
+            names: Names::new(&super::cluster(json!({"tls": tls}))),
             peer: port(Source::Operator),
             client: port(Source::Operator),
             extra_cas: Some(String::new()),

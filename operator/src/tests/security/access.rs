@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_operator::api::user::{Access, Permission, QuorateUser};
-use quorate_operator::cluster::security::access::{Accounts, Change, Grants, changes, grants};
 use serde_json::json;
+
+use crate::api::v1alpha1::{Access, Permission, QuorateUser};
+use crate::cluster::secure::access::{Accounts, Change, Grants, changes, grants};
 
 fn granted(permissions: &[(&str, Access)]) -> Grants {
     let permission =
@@ -87,7 +88,8 @@ fn prefixes_become_ranges() {
 #[test]
 fn username_fits_a_common_name() {
     let spec = json!({"clusterRef": {"name": "demo"}, "secretName": "secret"});
-    let mut user = QuorateUser::new(&"a".repeat(253), serde_json::from_value(spec).unwrap());
-    user.metadata.uid = Some("12345678-9abc".to_owned());
+    let metadata = json!({"name": "a".repeat(253), "uid": "12345678-9abc"});
+    let user: QuorateUser =
+        serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
     assert_eq!(user.username(), format!("k8s:{}:12345678", "a".repeat(40)));
 }

@@ -4,10 +4,12 @@
 
 use std::path::Path;
 
-use quorate_operator::api::cluster::QuorateCluster;
-use quorate_operator::api::crds;
-use quorate_operator::cluster::validate::{Limits, bytes, validate};
 use serde_json::Value;
+
+use crate::api::crds;
+use crate::api::v1alpha1::QuorateCluster;
+use crate::cluster::prepare::validate::{Limits, validate};
+use crate::values::bytes;
 
 /// Returns each object with the name of its file.
 fn samples() -> Vec<(String, Value)> {
@@ -88,7 +90,7 @@ fn samples_pass_the_validation() {
     for (file, object) in samples() {
         if object["kind"] == "QuorateCluster" {
             let cluster: QuorateCluster = serde_json::from_value(object.clone()).unwrap();
-            assert_eq!(validate(&cluster, Limits::default()).mistakes, [""; 0], "{file}");
+            assert_eq!(validate(&cluster, Limits::default()).validation_errors, [""; 0], "{file}");
         }
         let spec = &object["spec"];
         for schedule in [&spec["schedule"], &spec["verify"]["schedule"]] {

@@ -1,20 +1,19 @@
 //! The defaults for TLS, the live switch, downgrades, and members that refuse the operator.
 
 use k8s_openapi::jiff::Timestamp;
-use quorate_operator::api::security::AuthStatus;
-use quorate_operator::cluster::decide::{Circumstances, decide};
-use quorate_operator::cluster::observed::{Claim, Disk, Id, Member, Observed, Pod, Report, Set};
-use quorate_operator::cluster::security::ports::{Ports, Schemes};
-use quorate_operator::cluster::security::progress::{Progress, Refusal, Replies};
-use quorate_operator::cluster::security::settings::{
-    Current, Switches, data_version, refuse_old_image,
-};
-use quorate_operator::cluster::step::{Plan, Step};
-use quorate_operator::cluster::validate::{Cluster, refuse_version};
 use quorate_proto::etcdserverpb::{StatusResponse, TlsStatus};
 use serde_json::{Value, json};
 
 use super::cluster;
+use crate::api::v1alpha1::AuthStatus;
+use crate::cluster::decide::step::{Plan, Step};
+use crate::cluster::decide::{Circumstances, next_step};
+use crate::cluster::desired::{Cluster, Ports, Schemes};
+use crate::cluster::observed::{Claim, Disk, Id, Member, Observed, Pod, Report, Set};
+use crate::cluster::replies::{Refusal, Replies};
+use crate::cluster::secure::progress::Progress;
+use crate::cluster::secure::settings::{Current, Switches, data_version, refuse_old_image};
+use crate::values::refuse_version;
 
 const SECURE: Ports = Ports { client: Schemes::Tls, peer: Schemes::Tls, is_cert_optional: false };
 
@@ -75,7 +74,7 @@ impl World {
         assert!(apply_level == 2 || !self.offered.ports.has_tls(), "version 0.1 got TLS flags");
         let pod = Pod {
             uid: String::new(),
-            template: self.offered.wanted.template.clone(),
+            template: self.offered.desired.template.clone(),
             created_at: Timestamp::UNIX_EPOCH,
             is_running: true,
             is_ready: true,
@@ -95,13 +94,15 @@ impl World {
 
     /// Plans as a reconcile does, takes the step, and checks that all members can still reach each other.
     fn turn(&mut self) -> Plan {
-        let settled_template = self.settled.as_ref().map(|it| it.wanted.template.clone());
-        let template = self.offered.wanted.template.clone();
+        let settled_template = self.settled.as_ref().map(|it| it.desired.template.clone());
+        let template = self.offered.desired.template.clone();
         self.observed.set = Some(Set { replicas: 3, template, settled_template, is_current: true });
         let templates = self.pods.iter().chain([&self.offered]).chain(&self.settled);
         let in_play: Vec<Ports> = templates.map(|template| template.ports).collect();
-        let switches =
-            Switches::new(&self.cluster.spec, Current { in_play: &in_play, ..Current::default() });
+        let switches = Switches::from_spec(
+            &self.cluster.spec,
+            Current { in_play: &in_play, ..Current::default() },
+        );
         let unusable = |is_tls| if is_tls { Schemes::Plain } else { Schemes::Tls };
         for ports in &in_play {
             assert_ne!(ports.client, unusable(switches.client.dials_tls()));
@@ -122,7 +123,7 @@ impl World {
         };
         let next =
             cluster.clone().with_ports(switches.next(progress.gates()), switches.peer.dials_tls());
-        let planned = decide(
+        let planned = next_step(
             &Progress { cluster: &next, ..progress },
             &Circumstances::default(),
             Timestamp::MAX,
@@ -255,7 +256,7 @@ fn only_new_clusters_default_to_peer_tls() {
         ("0.2.1", false, &[SECURE], Schemes::Tls),
     ] {
         let current = Current { in_play, has_own_image, ..Current::default() };
-        let found = Switches::new(&spec(tag, &json!({})).spec, current);
+        let found = Switches::from_spec(&spec(tag, &json!({})).spec, current);
         assert_eq!(
             (found.peer.target, found.client.target),
             (expected, Schemes::Plain),
@@ -277,8 +278,11 @@ fn ports_open_only_after_auth_has_switched() {
             has_data: true,
             auth: auth.as_ref(),
         };
-        assert_eq!(Switches::new(&optional.spec, current).is_cert_optional, enabled == Some(true));
-        let target = Switches::new(&cluster(json!({})).spec, current).client.target;
+        assert_eq!(
+            Switches::from_spec(&optional.spec, current).is_cert_optional,
+            enabled == Some(true)
+        );
+        let target = Switches::from_spec(&cluster(json!({})).spec, current).client.target;
         assert_eq!(target == Schemes::Plain, enabled == Some(false));
     }
 }
@@ -288,7 +292,7 @@ fn auth_stays_until_pods_require_certificates() {
     let spec = cluster(json!({"tls": {"mode": "Operator"}})).spec;
     for is_cert_optional in [true, false] {
         let in_play = &[SECURE, Ports { is_cert_optional, ..SECURE }];
-        let switches = Switches::new(&spec, Current { in_play, ..Current::default() });
+        let switches = Switches::from_spec(&spec, Current { in_play, ..Current::default() });
         assert_eq!(switches.may_switch_auth(false), !is_cert_optional);
     }
 }
