@@ -14,6 +14,7 @@ Use a disposable Kubernetes cluster. The suite changes more than its namespace q
 - It creates a ClusterIssuer, and deletes it afterwards. If the cluster lacks cert-manager, the same goes for its CRDs.
   Then `cert-manager` of `tests/lab/install` must be on the PATH.
 - It creates StorageClasses, FlowSchemas, an admission policy and a second namespace, and deletes them afterwards.
+- With --last-image it runs an operator for all namespaces in quorate-tests-system, and deletes that afterwards.
 - It cordons and labels nodes, and undoes that afterwards.
 - With --lab it also stops nodes and the API server, adds and deletes Nodes, changes firewall rules of a node, and creates
   PersistentVolumes and the namespaces quorate-tests-copy, quorate-tests-lost and quorate-tests-rewind.
@@ -41,7 +42,7 @@ the example `load` of the operator's crate. Its tag should start with a version.
 --image-0-6  has the binaries of release 8f59405, for the same scenarios
 --image-0-7  has the binaries of release 6461eb0, for the same scenarios, `operator_rollback` and `compressed_rollback`
 --last-image  has the binaries of the last release, for the scenarios `last_release`, `last_operator`,
-              `release_0_2` and `quotas`
+              `upgrade_by_helm`, `upgrade_by_manifests`, `release_0_2` and `quotas`
 --set      passes a value to the operator's chart, like `crds.install=false` where the definitions exist
 """
 
@@ -98,6 +99,7 @@ from status import StatusScenarios  # noqa: E402
 from successors import SuccessorScenarios  # noqa: E402
 from takeover import TakeoverScenarios  # noqa: E402
 from total_loss import TotalLossScenarios  # noqa: E402
+from upgrades import UpgradeScenarios  # noqa: E402
 from user_secrets import UserSecretScenarios  # noqa: E402
 
 
@@ -111,6 +113,7 @@ class Suite(
     EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
     ManualScenarios, RollbackScenarios, TakeoverScenarios, AccidentScenarios, AlertScenarios, HistoryScenarios,
+    UpgradeScenarios,
     LostJobScenarios, AdviceScenarios, RoutineScenarios, UserSecretScenarios, JobScenarios,
 ):
     def __init__(self, args):
@@ -743,6 +746,8 @@ GROUPS = [
     ["release_0_2"],
     ["last_release"],
     ["last_operator"],
+    ["upgrade_by_helm"],
+    ["upgrade_by_manifests"],
     ["operator_rollback"],
     ["compressed_rollback"],
     ["install"],
@@ -871,6 +876,8 @@ def main():
         ("last_release", "--last-image", args.last_image),
         ("last_operator", "--last-image", args.last_image),
         ("export_rollback", "--last-image", args.last_image),
+        ("upgrade_by_helm", "--last-image", args.last_image),
+        ("upgrade_by_manifests", "--last-image", args.last_image),
         ("operator_rollback", "--image-0-7", args.image_0_7),
         ("compressed_rollback", "--image-0-7", args.image_0_7),
     ):

@@ -44,6 +44,8 @@ EXPECTED: dict[str, Expected] = {
     "interrupt_rotation": {"shaken": NONE},
     "kill_operator": {"stubborn": NONE},
     "last_release": {"last": NONE},
+    "upgrade_by_helm": {"helm-bare": NONE, "helm-saved": NONE, "helm-young": NONE},
+    "upgrade_by_manifests": {"plain-bare": NONE, "plain-trusting": NONE, "plain-young": NONE},
     "late_time": {"late": NONE},
     "mistyped_size": {"oversized": NONE},
     "operator_rollback": {"recorded": NONE},
