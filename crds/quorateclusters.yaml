@@ -32,6 +32,12 @@ spec:
     - jsonPath: .status.version
       name: Version
       type: string
+    - jsonPath: .status.security.access
+      name: Security
+      type: string
+    - jsonPath: .status.backups
+      name: Backups
+      type: string
     - jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
@@ -47,15 +53,11 @@ spec:
             description: A replicated key-value store that speaks the etcd v3 API.
             properties:
               auth:
-                default:
-                  enabled: false
+                default: {}
                 description: Users and roles.
                 properties:
                   enabled:
-                    default: false
-                    description: >-
-                      Limits each client to the permissions of its user. Needs `tls.mode`, without
-                      `tls.allowPlaintext`.
+                    description: "Limits each client to the permissions of its user. Needs TLS without `tls.allowPlaintext`. Default: false. Once it is true, the field cannot be omitted."
                     type: boolean
                   rootSecretRef:
                     description: "Secret whose key `password` is the password of `root`. Default: `root` logs in by certificate only."
@@ -4178,6 +4180,13 @@ spec:
                     - RequireDualStack
                     - null
                     type: string
+                  loadBalancerSourceRanges:
+                    description: "The CIDRs, such as `10.0.0.0/8`, from which the load balancer accepts clients. Default: all sources."
+                    items:
+                      format: cidr
+                      pattern: ^(((0|[1-9][0-9]*)[.]){3}(0|[1-9][0-9]*)|[0-9a-fA-F:]+)/(0|[1-9][0-9]*)$
+                      type: string
+                    type: array
                   trafficDistribution:
                     description: "`PreferClose` sends each client to a member in its own zone, if that zone has one. Needs Kubernetes 1.31; later versions accept further values. A change restarts no member."
                     maxLength: 63
@@ -4192,6 +4201,9 @@ spec:
                     - LoadBalancer
                     type: string
                 type: object
+                x-kubernetes-validations:
+                - message: "loadBalancerSourceRanges needs `type: LoadBalancer`, and limits no other type of Service"
+                  rule: "!has(self.loadBalancerSourceRanges) || size(self.loadBalancerSourceRanges) == 0 || self.type == 'LoadBalancer'"
               storage:
                 description: The PVC of each member.
                 properties:
@@ -4218,7 +4230,7 @@ spec:
                   allowPlaintext: false
                   clientAuth: Required
                   extraNames: []
-                  mode: Disabled
+                  mode: Operator
                   secrets: {}
                 description: Encryption between clients and members, and between members.
                 properties:
@@ -4294,10 +4306,11 @@ spec:
                       type: string
                     type: array
                   mode:
-                    default: Disabled
+                    default: Operator
                     description: >-
-                      Source of the server certificate. Every mode except `Disabled` secures clients
-                      and implies mutual TLS between members.
+                      Source of the server certificate. `Disabled` means plaintext, so that every pod
+                      has full access. Once a cluster has served, it enters or leaves `Disabled`
+                      through `allowPlaintext`.
                     enum:
                     - Operator
                     - CertManager
@@ -4306,8 +4319,8 @@ spec:
                     type: string
                   peers:
                     description: >-
-                      Mutual TLS between members. If unset, a new cluster on the operator's own image
-                      gets it, and an existing cluster stays as it is.
+                      Mutual TLS between members, which only the mode `Disabled` can do without. If
+                      unset, a new cluster gets it, and an existing cluster stays as it is.
                     enum:
                     - Required
                     - Disabled
@@ -4345,6 +4358,9 @@ spec:
                 type: Ready
               observedGeneration: -1
             properties:
+              backups:
+                description: "The state of the cluster's backups in one word: `None`, `Unscheduled`, `Suspended`, `Failing`, `NoneYet` or `Scheduled`."
+                type: string
               bootstrap:
                 description: The progress of `bootstrap.fromNewest`. Its result stays as long as the cluster.
                 properties:
@@ -4644,6 +4660,9 @@ spec:
                 default: {}
                 description: The state of TLS and auth.
                 properties:
+                  access:
+                    description: "What the most open member asks of a client: `Plaintext` and `AnonymousTLS` admit everybody, `MutualTLS` needs a certificate, and `TLS+Auth` a user."
+                    type: string
                   auth:
                     description: The state of auth. Absent without client TLS.
                     properties:
@@ -4670,6 +4689,11 @@ spec:
                   endpoint:
                     description: The URL for clients with TLS. Absent until all members accept TLS.
                     type: string
+                  keepsPlaintext:
+                    description: >-
+                      Whether members accept plaintext only because the cluster has adopted the PVCs
+                      of a plaintext cluster.
+                    type: boolean
                   level:
                     description: >-
                       The highest level that a member has reported. The first user or role raises it
@@ -4709,6 +4733,19 @@ spec:
             bootstrap.fromBackup.archive can change only while the cluster reports
             RestoreFailed or WaitingForBackup; to go back in time, run `kubectl quorate restore`
           rule: "!has(self.spec.bootstrap) || !has(self.spec.bootstrap.fromBackup) || !has(self.spec.bootstrap.fromBackup.archive) || self.spec.bootstrap == oldSelf.spec.bootstrap || has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Ready' && (c.reason == 'RestoreFailed' || c.reason == 'WaitingForBackup'))"
+        - message: "this would lock out the cluster's plaintext clients, because tls.mode is not Disabled (the default is Operator); to keep plaintext, write `tls.mode: Disabled`; to move to TLS, set `tls.allowPlaintext: true` until the clients have moved"
+          rule: >-
+            oldSelf.spec.tls.mode != 'Disabled' || self.spec.tls.mode == 'Disabled' ||
+            self.spec.tls.allowPlaintext || has(self.spec.auth.enabled) && self.spec.auth.enabled
+            || !has(oldSelf.status) || !has(oldSelf.status.clusterID)
+        - message: "tls.mode Disabled would open the cluster to every pod, and lock out its TLS clients; first set `tls.allowPlaintext: true` with the present mode, and move the clients to plaintext"
+          rule: >-
+            oldSelf.spec.tls.mode == 'Disabled' || self.spec.tls.mode != 'Disabled' ||
+            oldSelf.spec.tls.allowPlaintext || !has(oldSelf.status) ||
+            !has(oldSelf.status.clusterID) || has(oldSelf.status.security) &&
+            has(oldSelf.status.security.keepsPlaintext) && oldSelf.status.security.keepsPlaintext
+        - message: "auth.enabled is true, and this change omits it; with Helm, pass your values file; to turn users off, write `auth.enabled: false`"
+          rule: "!has(oldSelf.spec.auth.enabled) || !oldSelf.spec.auth.enabled || has(self.spec.auth.enabled)"
     served: true
     storage: true
     subresources:

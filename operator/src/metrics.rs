@@ -44,6 +44,11 @@ pub static AVAILABLE: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     let labels = &["namespace", "cluster"];
     register_int_gauge_vec!("quorate_cluster_available", help, labels).expect("the name is unique")
 });
+pub(crate) static OPEN: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    let help = "Whether a client without any credentials can connect to the cluster";
+    let labels = &["namespace", "cluster"];
+    register_int_gauge_vec!("quorate_cluster_open", help, labels).expect("the name is unique")
+});
 pub static CERTIFICATE_EXPIRY: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     let help = "Earliest expiry of a certificate in the cluster's Secrets or in use by a member";
     let labels = &["namespace", "cluster"];
@@ -156,11 +161,12 @@ impl ScheduleGauges {
     }
 }
 
-fn cluster_gauges() -> [&'static IntGaugeVec; 7] {
+fn cluster_gauges() -> [&'static IntGaugeVec; 8] {
     [
         &READY_MEMBERS,
         &WANTED_MEMBERS,
         &AVAILABLE,
+        &OPEN,
         &CERTIFICATE_EXPIRY,
         &NEWER_BACKUP,
         &RECOVERABLE,

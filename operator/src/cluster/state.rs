@@ -18,7 +18,7 @@ use super::observed::{Observed, Ordinal};
 use super::replies::Replies;
 use super::topology::Nodes;
 use super::volume_failure::VolumeFailure;
-use crate::api::v1alpha1::{QuorateCluster, RestoreRequest, Snapshot};
+use crate::api::v1alpha1::{QuorateBackupSchedule, QuorateCluster, RestoreRequest, Snapshot};
 
 /// The cluster that a reconcile works on. This is the result of `prepare`.
 pub(crate) struct Subject {
@@ -110,4 +110,6 @@ pub(crate) struct Applied {
     /// Whether the StatefulSet has an outdated template for PVCs, and the API server would accept its successor.
     pub(crate) is_set_outdated: bool,
     pub(crate) forecast: Forecast,
+    /// The backup schedules of the cluster, unless they could not be read.
+    pub(crate) schedules: Option<Vec<QuorateBackupSchedule>>,
 }

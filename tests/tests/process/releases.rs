@@ -21,6 +21,9 @@ const RETIRED: &[&str] = &[
     "flag --cors default \"*\"",
     "flag snapshot restore --cors default *",
     "flag snapshot resume --cors default *",
+    // Up to release 0.8, a cluster was open to every pod by default, and an omitted value turned its users off.
+    "crd QuorateCluster v1alpha1.spec.tls.mode default \"Disabled\"",
+    "crd QuorateCluster v1alpha1.spec.auth.enabled default false",
     // Release 0.8 sends the hints for traces in this field, which `peer.proto` now declares.
     "peer message RaftRequest: reserved 4",
     // Up to release 0.8, a restore repeated revisions.

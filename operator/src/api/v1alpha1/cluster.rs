@@ -46,11 +46,26 @@ kind!(QuorateCluster, GeneratedCluster, ClusterSpec, ClusterStatus);
         has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, \
         c.type == 'Ready' && (c.reason == 'RestoreFailed' || c.reason == 'WaitingForBackup'))")
         .message("bootstrap.fromBackup.archive can change only while the cluster reports RestoreFailed or WaitingForBackup; to go back in time, run `kubectl quorate restore`"),
+    // Helm, `kubectl replace` and server-side apply turn a forgotten value into its default. The next three rules keep that
+    // from locking clients out, or from opening a cluster. A cluster without an ID has no clients yet. `auth.enabled` has
+    // no default and excludes `allowPlaintext`, so it may close a cluster at once, as the remedy for `AccessDenied` does.
+    validation = Rule::new("oldSelf.spec.tls.mode != 'Disabled' || self.spec.tls.mode == 'Disabled' || \
+        self.spec.tls.allowPlaintext || has(self.spec.auth.enabled) && self.spec.auth.enabled || \
+        !has(oldSelf.status) || !has(oldSelf.status.clusterID)")
+        .message("this would lock out the cluster's plaintext clients, because tls.mode is not Disabled (the default is Operator); to keep plaintext, write `tls.mode: Disabled`; to move to TLS, set `tls.allowPlaintext: true` until the clients have moved"),
+    validation = Rule::new("oldSelf.spec.tls.mode == 'Disabled' || self.spec.tls.mode != 'Disabled' || \
+        oldSelf.spec.tls.allowPlaintext || !has(oldSelf.status) || !has(oldSelf.status.clusterID) || \
+        has(oldSelf.status.security) && has(oldSelf.status.security.keepsPlaintext) && oldSelf.status.security.keepsPlaintext")
+        .message("tls.mode Disabled would open the cluster to every pod, and lock out its TLS clients; first set `tls.allowPlaintext: true` with the present mode, and move the clients to plaintext"),
+    validation = Rule::new("!has(oldSelf.spec.auth.enabled) || !oldSelf.spec.auth.enabled || has(self.spec.auth.enabled)")
+        .message("auth.enabled is true, and this change omits it; with Helm, pass your values file; to turn users off, write `auth.enabled: false`"),
     printcolumn(name = "Status", type_ = "string", json_path = ".status.phase"),
     printcolumn(name = "Ready", type_ = "integer", json_path = ".status.readyMembers"),
     printcolumn(name = "Wanted", type_ = "integer", json_path = ".spec.replicas"),
     printcolumn(name = "Leader", type_ = "string", json_path = ".status.leader"),
     printcolumn(name = "Version", type_ = "string", json_path = ".status.version"),
+    printcolumn(name = "Security", type_ = "string", json_path = ".status.security.access"),
+    printcolumn(name = "Backups", type_ = "string", json_path = ".status.backups"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     printcolumn(name = "Message", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].message")
 )]
@@ -81,6 +96,9 @@ pub struct ClusterSpec {
     pub(crate) network_policy: NetworkPolicy,
     /// The Service for clients. It has the cluster's name and port 2379.
     #[serde(default)]
+    #[x_kube(validation = Rule::new("!has(self.loadBalancerSourceRanges) || size(self.loadBalancerSourceRanges) == 0 || \
+        self.type == 'LoadBalancer'")
+        .message("loadBalancerSourceRanges needs `type: LoadBalancer`, and limits no other type of Service"))]
     pub(crate) service: ClientService,
     /// Replacement of members whose volume or node is lost.
     #[serde(default)]
@@ -289,6 +307,10 @@ pub(crate) struct ClientService {
     pub(crate) type_: ServiceType,
     /// Annotations of the Service, for example for a load balancer.
     pub(crate) annotations: BTreeMap<String, String>,
+    /// The CIDRs, such as `10.0.0.0/8`, from which the load balancer accepts clients. Default: all sources.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(schema_with = "cidrs_schema")]
+    pub(crate) load_balancer_source_ranges: Vec<String>,
     /// Gives the Service both an IPv4 and an IPv6 address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) ip_family_policy: Option<IpFamilyPolicy>,
@@ -302,6 +324,17 @@ pub(crate) struct ClientService {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 120))]
     pub(crate) drain_seconds: Option<i64>,
+}
+
+/// The API server must refuse a mistyped range here. If only the Service refused it, the load balancer would keep its
+/// former sources.
+fn cidrs_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    // The format alone accepts leading zeros in an IPv4 address, which a Service does not.
+    let pattern = "^(((0|[1-9][0-9]*)[.]){3}(0|[1-9][0-9]*)|[0-9a-fA-F:]+)/(0|[1-9][0-9]*)$";
+    schemars::json_schema!({
+        "type": "array",
+        "items": {"type": "string", "format": "cidr", "pattern": pattern},
+    })
 }
 
 impl ClientService {

@@ -44,6 +44,9 @@ pub struct ClusterStatus {
     /// The backup that was completed last.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_backup: Option<LastBackup>,
+    /// The state of the cluster's backups in one word: `None`, `Unscheduled`, `Suspended`, `Failing`, `NoneYet` or `Scheduled`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) backups: Option<String>,
     /// The state of TLS and auth.
     pub(crate) security: SecurityStatus,
     /// `Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`,

@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Tls {
-    /// Source of the server certificate. Every mode except `Disabled` secures clients and implies mutual TLS between
-    /// members.
+    /// Source of the server certificate. `Disabled` means plaintext, so that every pod has full access. Once a cluster has
+    /// served, it enters or leaves `Disabled` through `allowPlaintext`.
     pub(crate) mode: TlsMode,
     /// Whether TLS clients need a certificate. `Optional` admits clients that only have a password.
     pub(crate) client_auth: ClientAuth,
-    /// Mutual TLS between members. If unset, a new cluster on the operator's own image gets it, and an existing cluster
-    /// stays as it is.
+    /// Mutual TLS between members, which only the mode `Disabled` can do without. If unset, a new cluster gets it, and an
+    /// existing cluster stays as it is.
     // A default in the schema would also reach stored objects, and restart their members.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) peers: Option<PeerTls>,
@@ -52,10 +52,11 @@ impl Tls {
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TlsMode {
+    // The API server stores the default with each object, so an object keeps the default of the CRD that first wrote it.
+    #[default]
     Operator,
     CertManager,
     Secrets,
-    #[default]
     Disabled,
 }
 
@@ -130,7 +131,10 @@ pub struct TlsSecrets {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Auth {
-    /// Limits each client to the permissions of its user. Needs `tls.mode`, without `tls.allowPlaintext`.
+    /// Limits each client to the permissions of its user. Needs TLS without `tls.allowPlaintext`. Default: false. Once it
+    /// is true, the field cannot be omitted.
+    // Skipping `false` keeps the default out of the schema, whose rule must tell an omitted field from a written `false`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub enabled: bool,
     /// Secret whose key `password` is the password of `root`. Default: `root` logs in by certificate only.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -147,6 +151,13 @@ pub struct NetworkPolicy {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SecurityStatus {
+    /// What the most open member asks of a client: `Plaintext` and `AnonymousTLS` admit everybody, `MutualTLS` needs a
+    /// certificate, and `TLS+Auth` a user.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub access: Option<String>,
+    /// Whether members accept plaintext only because the cluster has adopted the PVCs of a plaintext cluster.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_plaintext: bool,
     /// The highest level that a member has reported. The first user or role raises it to 2, which limits rollbacks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub level: Option<i64>,
@@ -168,6 +179,34 @@ pub struct SecurityStatus {
     /// The state of auth. Absent without client TLS.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auth: Option<AuthStatus>,
+}
+
+impl SecurityStatus {
+    /// Returns whether a client without any credentials can connect.
+    pub(crate) fn is_open(&self) -> bool {
+        let open = [ClientAccess::Plaintext, ClientAccess::Anonymous].map(ClientAccess::word);
+        self.access.as_deref().is_some_and(|access| open.contains(&access))
+    }
+}
+
+/// The values of `status.security.access`. The status has them as text, so that a later release may add one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ClientAccess {
+    Plaintext,
+    Anonymous,
+    Certificate,
+    User,
+}
+
+impl ClientAccess {
+    pub(crate) fn word(self) -> &'static str {
+        match self {
+            Self::Plaintext => "Plaintext",
+            Self::Anonymous => "AnonymousTLS",
+            Self::Certificate => "MutualTLS",
+            Self::User => "TLS+Auth",
+        }
+    }
 }
 
 // The operator writes this by a merge patch, which removes a field by null. So it skips no field.

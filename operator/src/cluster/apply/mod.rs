@@ -41,8 +41,17 @@ pub(crate) async fn apply(
         let hint = unresized.or_else(job_error).or(unlabelled.refusal);
         (failures, hint.or_else(|| cluster.spec.common_metadata.hint("commonMetadata")))
     });
-    let ((failures, hint), forecast) =
-        tokio::join!(of_members, forecast::keep(client, object, cluster));
+    let of_backups = async {
+        let schedules = forecast::read_schedules(client, cluster).await;
+        (forecast::keep(client, object, cluster, &schedules).await, schedules.ok())
+    };
+    let ((failures, hint), (forecast, schedules)) = tokio::join!(of_members, of_backups);
     let is_due = recreate::is_due(client, cluster, children, &seen.observed).await;
-    Applied { failures, is_set_outdated: is_due == Ok(true), hint: is_due.err().or(hint), forecast }
+    Applied {
+        failures,
+        is_set_outdated: is_due == Ok(true),
+        hint: is_due.err().or(hint),
+        forecast,
+        schedules,
+    }
 }

@@ -104,6 +104,11 @@ fn set_metrics(cluster: &Cluster, status: &ClusterStatus) {
         }
         None => drop(metrics::RECOVERABLE.remove_label_values(&labels)),
     }
+    // A cluster that has never served was never closed, although its first spec may have asked for TLS.
+    match status.cluster_id {
+        Some(_) => metrics::OPEN.with_label_values(&labels).set(status.security.is_open().into()),
+        None => drop(metrics::OPEN.remove_label_values(&labels)),
+    }
     match &status.security.not_after {
         Some(time) => {
             metrics::CERTIFICATE_EXPIRY.with_label_values(&labels).set(time.0.as_second())

@@ -99,7 +99,10 @@ fn peers_service(cluster: &Cluster, has_metrics: bool) -> Service {
 fn client_service(cluster: &Cluster) -> Service {
     let mut metadata = cluster.metadata(&cluster.name);
     metadata.annotations = Some(cluster.spec.service.annotations.clone());
+    let sources = &cluster.spec.service.load_balancer_source_ranges;
     let spec = ServiceSpec {
+        // Without the field, the operator leaves alone the ranges that a user has set on the Service itself.
+        load_balancer_source_ranges: (!sources.is_empty()).then(|| sources.clone()),
         type_: Some(format!("{:?}", cluster.spec.service.type_)),
         ip_family_policy: cluster.spec.service.ip_family_policy.map(|policy| format!("{policy:?}")),
         traffic_distribution: cluster.spec.service.traffic_distribution.clone(),
@@ -425,6 +428,19 @@ pub(crate) mod tests {
         );
         assert_eq!(longer["spec"]["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"], 15);
         assert_eq!(longer["spec"]["terminationGracePeriodSeconds"], 42);
+    }
+
+    #[test]
+    fn only_listed_sources_limit_the_load_balancer() {
+        for (listed, expected) in
+            [(json!([]), Value::Null), (json!(["10.0.0.0/8"]), json!(["10.0.0.0/8"]))]
+        {
+            let mut object = object();
+            let service = json!({"type": "LoadBalancer", "loadBalancerSourceRanges": listed});
+            object.spec.service = serde_json::from_value(service).unwrap();
+            let service = narrowed_client_service(&validate(&object, Limits::default()));
+            assert_eq!(service["spec"]["loadBalancerSourceRanges"], expected);
+        }
     }
 
     #[test]

@@ -231,7 +231,12 @@ mod tests {
             "storage.size 512Mi is less than the 1Gi that the disks have; disks cannot shrink"
         );
         assert!(validation_errors(|spec| spec.tls.mode = TlsMode::Secrets).starts_with("tls.mode"));
-        assert!(validation_errors(|spec| spec.auth.enabled = true).starts_with("auth.enabled"));
+        assert_eq!(validation_errors(|spec| spec.auth.enabled = true), "");
+        let found = validation_errors(|spec| {
+            spec.auth.enabled = true;
+            spec.tls.mode = TlsMode::Disabled;
+        });
+        assert!(found.starts_with("auth.enabled"), "{found}");
         let found = validation_errors(|spec| spec.config.heartbeat_interval = "300ms".to_owned());
         assert!(found.starts_with("config.electionTimeout"), "{found}");
         let found =

@@ -3,6 +3,7 @@
 //! | topic | decides, without I/O | reads and writes |
 //! |---|---|---|
 //! | the switch between plaintext and TLS | `settings`, `ports`, `progress` | |
+//! | plaintext after an adoption, and how open a cluster is | `exposure` | |
 //! | renewal and CA rotation | `certificates`, `trust`, `names` | `secrets` |
 //! | users and roles | `access` | `accounts`, `auth`, `users` |
 //! | users with a name and a password | `logins` | `passwords` |
@@ -16,6 +17,7 @@ mod accounts;
 mod auth;
 pub mod certificates;
 mod exports;
+mod exposure;
 mod issuance;
 mod logins;
 pub mod names;
@@ -110,11 +112,13 @@ impl Security {
         // The restored cluster has the users and the password of its backup.
         status.auth.take_if(|_| children.inventory.is_starting());
         // A manifest written for version 0.1 must still work if an unrelated Secret has a name such as `NAME-ca`.
-        let may_default =
-            in_play.is_empty() && secrets::are_names_free(&context.client, cluster).await?;
+        let may_lack_peer_tls = in_play.is_empty() && cluster.spec.tls.mode == TlsMode::Disabled;
+        let is_secret_name_taken =
+            may_lack_peer_tls && !secrets::are_names_free(&context.client, cluster).await?;
         let current = Current {
             in_play: &in_play,
-            has_own_image: may_default && has_own_image(context, cluster),
+            is_secret_name_taken,
+            keeps_plaintext: exposure::keeps_plaintext(object, children),
             has_data: children.has_data(),
             auth: status.auth.as_ref(),
         };
@@ -176,7 +180,11 @@ impl Security {
         let stored = renewal.needed(files).into_iter().flatten().map(|leaf| leaf.not_after);
         let ports = replies.statuses.values().flat_map(|it| [&it.client_tls, &it.peer_tls]);
         let not_after = ports.flatten().map(|port| port.not_after).chain(stored).min();
+        let has_auth = self.status.auth.as_ref().map(|auth| auth.enabled);
+        let access = exposure::client_access(&cluster.spec, self.switches, has_auth);
         self.status = SecurityStatus {
+            access: Some(access.word().to_owned()),
+            keeps_plaintext: self.switches.keeps_plaintext,
             level: self.status.level.max(replies.level(observed)),
             endpoint: self.switches.client.dials_tls().then(|| renewal.names.endpoint()),
             peer_ca: fingerprint("peer.crt"),

@@ -167,18 +167,29 @@ impl Progress<'_> {
     /// Returns the condition `Secure`.
     pub(crate) fn condition(&self) -> Finding {
         let has_auth = self.auth.is_some_and(|auth| auth.enabled);
-        if let Some(Wait::Security { reason, message, .. }) = self.unfinished() {
+        let keeps_plaintext = self.switches.keeps_plaintext;
+        if let Some(Wait::Security { reason, message, needs_help }) = self.unfinished()
+            && (needs_help || !keeps_plaintext)
+        {
             return Finding::no(reason, message);
         }
         let (is_secure, reason, message) = match self.switches.client.lowest {
+            _ if keeps_plaintext => (
+                false,
+                "PlaintextKept",
+                "the PVCs come from a plaintext cluster, so clients may still use plaintext; to stay with plaintext, set \
+                 tls.mode to Disabled; to end it, set tls.allowPlaintext, and clear it once the applications have moved",
+            ),
             Schemes::Plain if self.switches.peer.lowest.has_tls() => (
                 false,
                 "PlaintextClients",
-                "members use TLS, but any client has full access; set tls.mode to Operator",
+                "members use TLS, but any client has full access; set tls.mode to Operator, at first with tls.allowPlaintext",
             ),
-            Schemes::Plain => {
-                (false, "Plaintext", "clients and members use plaintext; set tls.mode to Operator")
-            }
+            Schemes::Plain => (
+                false,
+                "Plaintext",
+                "clients and members use plaintext; set tls.mode to Operator, at first with tls.allowPlaintext",
+            ),
             Schemes::Both => (
                 false,
                 "PlaintextAllowed",

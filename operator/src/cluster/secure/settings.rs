@@ -19,7 +19,10 @@ const OVERLAP_DEFAULT: &str = "720h";
 pub struct Current<'a> {
     /// Empty for a new cluster.
     pub in_play: &'a [Ports],
-    pub has_own_image: bool,
+    /// Whether an unrelated Secret has a name that TLS between members needs.
+    pub is_secret_name_taken: bool,
+    /// Whether adopted PVCs keep the client port open to plaintext.
+    pub keeps_plaintext: bool,
     /// Whether a member has stored data.
     pub has_data: bool,
     /// `None` until the operator has asked the members.
@@ -36,6 +39,8 @@ pub struct Switches {
     pub admits_without_cert: bool,
     /// Whether the client port stays more secure than the spec says, because auth may be on.
     pub is_held_by_auth: bool,
+    /// Whether the client port stays less secure than the spec says, because its PVCs come from a plaintext cluster.
+    pub keeps_plaintext: bool,
 }
 
 impl Switches {
@@ -43,7 +48,7 @@ impl Switches {
         let in_play = || current.in_play.iter();
         let desired = match spec.tls.mode {
             TlsMode::Disabled => Schemes::Plain,
-            _ if spec.tls.allow_plaintext => Schemes::Both,
+            _ if spec.tls.allow_plaintext || current.keeps_plaintext => Schemes::Both,
             _ => Schemes::Tls,
         };
         let mut client = Switch::new(in_play().map(|ports| ports.client), desired);
@@ -54,8 +59,9 @@ impl Switches {
         let has_peer_tls = match spec.tls.peers {
             _ if client.target.has_tls() => true,
             Some(peers) => peers == PeerTls::Required,
-            // A tag does not reveal what another image supports.
-            None if current.in_play.is_empty() => current.has_own_image && !has_old_tag(spec),
+            None if current.in_play.is_empty() => {
+                !current.is_secret_name_taken && !has_old_tag(spec)
+            }
             None => in_play().any(|ports| ports.peer.has_tls()),
         };
         let peer = if has_peer_tls { Schemes::Tls } else { Schemes::Plain };
@@ -70,6 +76,7 @@ impl Switches {
             is_cert_optional: spec.tls.client_auth == ClientAuth::Optional && may_be_optional,
             admits_without_cert,
             is_held_by_auth: client.target != desired,
+            keeps_plaintext: current.keeps_plaintext,
         }
     }
 
@@ -176,7 +183,7 @@ pub(crate) fn errors(cluster: &str, spec: &ClusterSpec, rotate: Option<&String>)
         ),
         (
             has_tls && tls.peers == Some(PeerTls::Disabled),
-            "tls.mode implies TLS between members; remove tls.peers",
+            "tls.mode implies TLS between members, unless it is Disabled; remove tls.peers, or for plaintext clients too, set tls.mode to Disabled",
         ),
         (
             tls.mode == TlsMode::Secrets && tls.secrets.server.is_none(),

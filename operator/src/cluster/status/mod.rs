@@ -19,6 +19,7 @@
 //! takes a minute, `Ready` becomes false at once. The other good conditions become unknown if the failures last. An
 //! operator that is down or cannot reach the API server cannot update the status, so only alerts report that.
 
+mod backups;
 pub(crate) mod health;
 mod members;
 mod problems;
@@ -141,6 +142,10 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
         conditions,
         restore: choice.restore.clone(),
         bootstrap,
+        backups: match &applied.schedules {
+            Some(schedules) => Some(backups::summary(old, schedules).to_owned()),
+            None => old.backups.clone(),
+        },
         forecast: applied.forecast.result.clone(),
         former_clusters: inventory.former_clusters().iter().map(Id::to_string).collect(),
         revision_bound: Some(replacement.highest_revision).filter(|bound| *bound > 0),

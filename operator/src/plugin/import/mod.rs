@@ -253,6 +253,12 @@ fn start(
     if spec != json!({}) {
         progress(&format!("adding to the spec: {spec}"));
     }
+    if spec.at("/tls/mode") == "Disabled" {
+        progress(
+            "warning: like the source, the cluster is open to every pod. Write `tls: {mode: Disabled}` into your manifests \
+             until you switch to TLS, as docs/kubernetes/security.md describes.",
+        );
+    }
     spec["paused"] = json!(false);
     let patch = json!({"metadata": annotations(&record), "spec": spec});
     Ok((kubectl.patch_cluster(&cluster, patch)?, record))

@@ -48,7 +48,7 @@ pub(super) fn additions(
     let lacks_auth = chosen.at("/auth/enabled") == false || chosen.at("/tls/mode") == "Disabled";
     if source.has_auth && lacks_auth {
         return fail(
-            "the source has auth on, so the cluster needs tls.mode and auth.enabled; correct the file",
+            "the source has auth on, so the cluster needs TLS and auth.enabled; correct the file",
         );
     }
     let mut patch = json!({});
@@ -59,6 +59,8 @@ pub(super) fn additions(
     };
     if source.has_auth || source.has_tls {
         default("tls", "mode", json!("Operator"));
+    } else if !asks_for_tls(chosen) {
+        default("tls", "mode", json!("Disabled"));
     }
     // Clients that need no certificate now must still get in.
     let has_passwords = source.has_auth && password_secret.is_some();
@@ -79,6 +81,12 @@ pub(super) fn additions(
     Ok(patch)
 }
 
+/// Returns whether the user's spec has a setting that works only with TLS for clients.
+fn asks_for_tls(chosen: &Value) -> bool {
+    let mut fields = chosen["tls"].as_object().into_iter().flat_map(|tls| tls.keys());
+    fields.any(|field| field != "peers") || chosen.at("/auth/enabled") == true
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -92,18 +100,28 @@ mod tests {
         });
         assert_eq!(additions(&json!({}), &source, Some("s")).unwrap(), expected);
         assert!(additions(&json!({"auth": {"enabled": false}}), &source, None).is_err());
-        assert_eq!(additions(&json!({}), &Survey::default(), Some("s")).unwrap(), json!({}));
+    }
+
+    #[test]
+    fn plaintext_source_keeps_its_clients_unless_the_user_asks_for_tls() {
+        let added = |chosen| additions(&chosen, &Survey::default(), Some("s")).unwrap();
+        assert_eq!(added(json!({})), json!({"tls": {"mode": "Disabled"}}));
+        assert_eq!(added(json!({"tls": {"mode": "Operator"}})), json!({}));
+        assert_eq!(added(json!({"tls": {"allowPlaintext": true}})), json!({}));
+        assert_eq!(added(json!({"auth": {"enabled": true}})), json!({}));
     }
 
     #[test]
     fn large_source_raises_only_unchosen_sizes() {
         let source = Survey { size_bytes: 3 << 30, ..Survey::default() };
         let patch = additions(&json!({"storage": {"size": "99Gi"}}), &source, None).unwrap();
-        assert_eq!(patch, json!({"config": {"quotaBytes": "6Gi"}}));
+        assert_eq!(patch["config"], json!({"quotaBytes": "6Gi"}));
+        assert_eq!(patch["storage"], Value::Null);
 
         // The manual asks for volumes of five times the quota.
         let patch = additions(&json!({}), &source, None).unwrap();
-        assert_eq!(patch, json!({"config": {"quotaBytes": "6Gi"}, "storage": {"size": "30Gi"}}));
+        assert_eq!(patch["config"], json!({"quotaBytes": "6Gi"}));
+        assert_eq!(patch["storage"], json!({"size": "30Gi"}));
     }
 
     #[test]

@@ -43,9 +43,10 @@ pub(super) fn create(kubectl: &Kubectl, options: &Options) -> Result<()> {
         found.description
     ));
     if chosen.is_none() {
-        progress(
-            "It gets three members with 8Gi each, and no TLS. Data with auth needs your manifests in --filename.",
-        );
+        progress(&format!(
+            "It gets three members with 8Gi each, and its clients need the certificate in the Secret {name}-client. For \
+             plaintext clients, or data with auth, pass your manifests in --filename."
+        ));
     }
     found.warnings.iter().for_each(|warning| progress(&format!("warning: {warning}")));
     if !options.yes {

@@ -23,13 +23,16 @@ fn cluster(mut spec: Value) -> Cluster {
 fn validation_errors_name_the_field() {
     let tls = |tls: Value| json!({"tls": tls});
     for (spec, start) in [
-        (json!({"auth": {"enabled": true}}), "auth.enabled needs TLS;"),
+        (
+            json!({"auth": {"enabled": true}, "tls": {"mode": "Disabled"}}),
+            "auth.enabled needs TLS;",
+        ),
         (
             json!({"auth": {"enabled": true}, "tls": {"mode": "Operator", "allowPlaintext": true}}),
             "auth.enabled",
         ),
         (json!({"auth": {"rootSecretRef": {"name": "demo-root"}}}), "auth.rootSecretRef"),
-        (tls(json!({"mode": "Operator", "peers": "Disabled"})), "tls.mode implies"),
+        (tls(json!({"peers": "Disabled"})), "tls.mode implies"),
         (tls(json!({"mode": "Secrets"})), "tls.mode Secrets"),
         (tls(json!({"mode": "CertManager"})), "tls.mode CertManager"),
         (tls(json!({"secrets": {"peer": "../../other/secrets/key"}})), "tls.secrets.peer"),

@@ -11,6 +11,7 @@ use crate::cluster::decide::{Circumstances, next_step};
 use crate::cluster::desired::{Cluster, Ports, Schemes};
 use crate::cluster::observed::{Claim, Disk, Id, Member, Observed, Pod, Report, Set};
 use crate::cluster::replies::{Refusal, Replies};
+use crate::cluster::secure::ports::Gates;
 use crate::cluster::secure::progress::Progress;
 use crate::cluster::secure::settings::{Current, Switches, data_version, refuse_old_image};
 use crate::values::refuse_version;
@@ -34,7 +35,7 @@ fn spec(tag: &str, tls: &Value) -> Cluster {
 
 impl World {
     fn new() -> Self {
-        let cluster = spec("0.1.0", &json!({}));
+        let cluster = spec("0.1.0", &json!({"mode": "Disabled"}));
         let mut observed =
             Observed { cluster_id: Some(Id(9)), has_quorum: true, ..Observed::default() };
         for at in 0..3 {
@@ -170,8 +171,11 @@ fn reversed_switches_keep_members_connected() {
             json!({"mode": "Operator", "allowPlaintext": true}),
             Ports { client: Schemes::Both, ..SECURE },
         ),
-        (json!({"peers": "Required"}), Ports { client: Schemes::Plain, ..SECURE }),
-        (json!({"peers": "Disabled"}), Ports::default()),
+        (
+            json!({"mode": "Disabled", "peers": "Required"}),
+            Ports { client: Schemes::Plain, ..SECURE },
+        ),
+        (json!({"mode": "Disabled", "peers": "Disabled"}), Ports::default()),
     ];
     for seed in quorate_seeds::seeds(200) {
         let (mut world, mut rng) = (World::new(), fastrand::Rng::with_seed(seed));
@@ -204,12 +208,12 @@ fn tls_follows_the_roll_of_the_image() {
 #[test]
 fn failing_peer_tls_stops_a_reversible_switch() {
     let mut world = World::new();
-    world.cluster = spec("0.2.0", &json!({"peers": "Required"}));
+    world.cluster = spec("0.2.0", &json!({"mode": "Disabled", "peers": "Required"}));
     assert!((0..30).any(|_| matches!(world.turn(), Plan::Do(Step::SetPeerScheme { .. }))));
     world.replies.statuses.get_mut(&0).unwrap().peer_tls =
         Some(TlsStatus { stale_connections: 1, ..TlsStatus::default() });
     assert_eq!((world.finish(), world.replies.https.len()), ((0, "SwitchingTls"), 1));
-    world.cluster = spec("0.2.0", &json!({"peers": "Disabled"}));
+    world.cluster = spec("0.2.0", &json!({"mode": "Disabled", "peers": "Disabled"}));
     world.turn();
     assert!(world.replies.https.is_empty());
 }
@@ -241,22 +245,29 @@ fn member_that_refuses_is_never_removed() {
 fn denied_operator_takes_no_step() {
     let mut world = World::new();
     (world.observed.has_quorum, world.observed.cluster_id) = (false, None);
-    world.cluster = spec("0.2.0", &json!({}));
+    world.cluster = spec("0.2.0", &json!({"mode": "Disabled"}));
     world.replies.refusals.insert(0, Refusal::Denied(String::new()));
     assert_eq!(world.finish(), (0, "AccessDenied"));
 }
 
 #[test]
+fn smallest_spec_demands_certificates_on_both_ports() {
+    let switches = Switches::from_spec(&cluster(json!({})).spec, Current::default());
+    assert_eq!(switches.next(Gates { may_start: true, have_dialers_moved: true }), SECURE);
+}
+
+#[test]
 fn only_new_clusters_default_to_peer_tls() {
-    for (tag, has_own_image, in_play, expected) in [
-        ("0.2.0", true, &[][..], Schemes::Tls),
-        ("0.2.0", false, &[], Schemes::Plain),
-        ("0.1.0", true, &[], Schemes::Plain),
-        ("0.2.0", true, &[Ports::default()], Schemes::Plain),
+    for (tag, is_secret_name_taken, in_play, expected) in [
+        ("0.2.0", false, &[][..], Schemes::Tls),
+        ("custom", false, &[], Schemes::Tls),
+        ("0.2.0", true, &[], Schemes::Plain),
+        ("0.1.0", false, &[], Schemes::Plain),
+        ("0.2.0", false, &[Ports::default()], Schemes::Plain),
         ("0.2.1", false, &[SECURE], Schemes::Tls),
     ] {
-        let current = Current { in_play, has_own_image, ..Current::default() };
-        let found = Switches::from_spec(&spec(tag, &json!({})).spec, current);
+        let current = Current { in_play, is_secret_name_taken, ..Current::default() };
+        let found = Switches::from_spec(&spec(tag, &json!({"mode": "Disabled"})).spec, current);
         assert_eq!(
             (found.peer.target, found.client.target),
             (expected, Schemes::Plain),
@@ -274,15 +285,18 @@ fn ports_open_only_after_auth_has_switched() {
         let auth = enabled.map(|enabled| AuthStatus { enabled, ..AuthStatus::default() });
         let current = Current {
             in_play: &[SECURE],
-            has_own_image: true,
             has_data: true,
             auth: auth.as_ref(),
+            ..Current::default()
         };
         assert_eq!(
             Switches::from_spec(&optional.spec, current).is_cert_optional,
             enabled == Some(true)
         );
-        let target = Switches::from_spec(&cluster(json!({})).spec, current).client.target;
+        let target =
+            Switches::from_spec(&cluster(json!({"tls": {"mode": "Disabled"}})).spec, current)
+                .client
+                .target;
         assert_eq!(target == Schemes::Plain, enabled == Some(false));
     }
 }
@@ -320,7 +334,7 @@ fn rollback_goes_one_version_at_a_time() {
             // This operator cannot know what a later version writes.
             ("0.9.0", (0, 10), true),
         ] {
-            let version = data_version(&spec(tag, &json!({})).spec, ran, level);
+            let version = data_version(&spec(tag, &json!({"mode": "Disabled"})).spec, ran, level);
             assert_eq!(
                 refuse_version(tag, version).is_some(),
                 is_refused,
@@ -341,7 +355,7 @@ fn downgrade_needs_level_one_without_tls() {
         ("0.0.9", (0, 2), Some(1), false, true),
         ("0.3.0", (0, 2), Some(1), true, false),
     ] {
-        let spec = spec(tag, &json!({})).spec;
+        let spec = spec(tag, &json!({"mode": "Disabled"})).spec;
         let refusal = refuse_old_image(&spec, level, has_tls)
             .or(refuse_version(tag, data_version(&spec, ran, level)));
         assert_eq!(refusal.is_some(), is_refused, "{tag} {ran:?} {level:?} {has_tls}");

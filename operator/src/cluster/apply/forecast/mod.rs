@@ -22,7 +22,12 @@ use crate::objects::{Find as _, belongs_to, delete_exactly, find_for_cluster, re
 /// Starts or deletes the Job, and returns the forecast. An error shows in the forecast, and delays no repair.
 ///
 /// A cluster without the setting needs no request to Kubernetes.
-pub(crate) async fn keep(client: &Client, object: &QuorateCluster, cluster: &Cluster) -> Forecast {
+pub(crate) async fn keep(
+    client: &Client,
+    object: &QuorateCluster,
+    cluster: &Cluster,
+    schedules: &kube::Result<Vec<QuorateBackupSchedule>>,
+) -> Forecast {
     let from = object.spec.bootstrap.from_newest.as_ref();
     let status = &object.status_or_default();
     let has_condition = status.conditions.iter().any(|it| it.type_ == RECOVERABLE);
@@ -47,7 +52,10 @@ pub(crate) async fn keep(client: &Client, object: &QuorateCluster, cluster: &Clu
             Some(job) => Some(read_check(client, job).await?),
             None => None,
         };
-        let schedules = &read_schedules(client, cluster).await?;
+        let schedules = match schedules {
+            Ok(schedules) => schedules,
+            Err(error) => return Ok(Forecast::interrupted(status, &reason(error))),
+        };
         let secrets = match status.forecast.as_ref().is_some_and(rules::has_failed) {
             true => read_secrets(client, object, from).await,
             false => None,
@@ -97,7 +105,7 @@ async fn read_check(client: &Client, job: &Job) -> kube::Result<Check> {
     })
 }
 
-async fn read_schedules(
+pub(super) async fn read_schedules(
     client: &Client,
     cluster: &Cluster,
 ) -> kube::Result<Vec<QuorateBackupSchedule>> {

@@ -30,7 +30,8 @@ pub(crate) use self::growth::Limit;
 
 /// The parts of the cluster object that the model does not change.
 static CLUSTER: LazyLock<Cluster> = LazyLock::new(|| {
-    let spec = serde_json::from_value(json!({"storage": {"size": "1Gi"}}));
+    let tls = json!({"mode": "Disabled", "peers": "Disabled"});
+    let spec = serde_json::from_value(json!({"storage": {"size": "1Gi"}, "tls": tls}));
     validate(&QuorateCluster::new("demo", spec.expect("the spec is complete")), Limits::default())
 });
 
