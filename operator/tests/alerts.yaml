@@ -21,6 +21,32 @@ tests:
               runbook: docs/monitoring.md#quoratenoquorum
       - {alertname: QuorateNoQuorum, eval_time: 20m, exp_alerts: []}
 
+  - name: an opened cluster fires until it is closed again, also after a change of the operator's pod
+    interval: 1m
+    input_series:
+      - {series: 'quorate_cluster_open{namespace="shop",cluster="demo",pod="a"}', values: 0x9 stale}
+      - {series: 'quorate_cluster_open{namespace="shop",cluster="demo",pod="b"}', values: _x10 1x9 0x9}
+      - {series: 'quorate_cluster_open{namespace="shop",cluster="always-open",pod="b"}', values: 1x30}
+      - {series: 'quorate_cluster_open{namespace="shop",cluster="closing",pod="b"}', values: 1x9 0x20}
+    alert_rule_test:
+      - {alertname: QuorateClusterOpened, eval_time: 9m}
+      - alertname: QuorateClusterOpened
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: shop, cluster: demo}
+            exp_annotations:
+              summary: Cluster shop/demo was closed, and now admits clients without credentials.
+              action: Run `kubectl -n shop describe qc demo`.
+              runbook: docs/monitoring.md#quorateclusteropened
+      - {alertname: QuorateClusterOpened, eval_time: 21m}
+
+  - name: a cluster that has been open for a day is quiet
+    interval: 5m
+    input_series:
+      - {series: 'quorate_cluster_open{namespace="shop",cluster="demo"}', values: 0 1x300}
+    alert_rule_test:
+      - {alertname: QuorateClusterOpened, eval_time: 24h10m}
+
   - name: missing members fire after 15 minutes
     interval: 1m
     input_series:

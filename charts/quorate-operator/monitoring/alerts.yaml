@@ -140,6 +140,17 @@ groups:
           summary: The operator fails at the step {{ $labels.reason }}.
           action: Run `kubectl get events -A --field-selector reason=StepFailed`.
           runbook: docs/monitoring.md#quoratestepsfail
+      # The history of the metric also covers a cluster that was deleted and created again. The alert ends after a day,
+      # because the owner may have opened the cluster on purpose.
+      - alert: QuorateClusterOpened
+        expr: >-
+          max by (namespace, exported_namespace, cluster, quoratecluster) (quorate_cluster_open) == 1
+          and min by (namespace, exported_namespace, cluster, quoratecluster) (min_over_time(quorate_cluster_open[1d])) == 0
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ or $labels.exported_namespace $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} was closed, and now admits clients without credentials.
+          action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} describe qc {{ or $labels.quoratecluster $labels.cluster }}`.
+          runbook: docs/monitoring.md#quorateclusteropened
       - alert: QuorateCertificateExpiring
         expr: >-
           min by (namespace, exported_namespace, cluster, quoratecluster) (quorate_cluster_certificate_expiry_timestamp_seconds
