@@ -10,8 +10,10 @@ storage:
 # For all objects that the operator makes for this cluster, PVCs included.
 # commonMetadata: {labels: {team: shop}, annotations: {}}
 
-# Without these, clients use plaintext and have full access.
-# tls: {mode: Operator}
+# By default, clients need the certificate in the Secret NAME-client, which has full access. This opens the cluster to every pod:
+# tls: {mode: Disabled}
+
+# These limit each application to the keys of its QuorateUser, and the peer port to members.
 # auth: {enabled: true}
 # networkPolicy: {enabled: true}
 

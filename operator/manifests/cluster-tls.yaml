@@ -1,4 +1,5 @@
-# A cluster with TLS. The operator issues and renews all certificates; applications mount the Secret trial-client.
+# A small cluster for a trial. It has TLS by default: the operator issues and renews all certificates, and
+# applications mount the Secret trial-client.
 apiVersion: quorate.io/v1alpha1
 kind: QuorateCluster
 metadata:
@@ -9,4 +10,3 @@ spec:
     size: 1Gi                        # five times the quota
   config:
     quotaBytes: 200Mi                # for a trial; the default of 2Gi can need 10Gi
-  tls: {mode: Operator}

@@ -102,8 +102,10 @@ def sessions(store):
 
 def test_plaintext(network):
     (manifest,) = manual.manifests("milvus", "QuorateCluster")
+    manifest["spec"]["tls"] = {"mode": "Disabled"}
     Store(network, manifest, "milvus")
-    milvus = Milvus(network, manual.values("milvus", "externalEtcd"))
+    values = manual.values("milvus", "externalEtcd")
+    milvus = Milvus(network, {key: values[key] for key in ("etcd", "externalEtcd")})
     milvus.fill("plain")
     milvus.find("plain")
     ok("Milvus stores and finds a vector")
@@ -111,9 +113,8 @@ def test_plaintext(network):
 
 def test_tls(network):
     (manifest,) = manual.manifests("milvus", "QuorateCluster")
-    manifest["spec"] |= manual.values("milvus", "tls")
     store = Store(network, manifest, "milvus")
-    milvus = Milvus(network, manual.values("milvus", "externalEtcd") | manual.values("milvus", "volumes"))
+    milvus = Milvus(network, manual.values("milvus", "externalEtcd"))
     registered = sessions(store)
     ok(f"Milvus registers {len(registered)} sessions with a client certificate", len(registered) >= len(COMPONENTS))
 

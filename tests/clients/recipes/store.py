@@ -27,11 +27,13 @@ class Store:
         names = [self.name, f"{self.name}.{namespace}.svc"]
         network.add_service(names)
 
-        self.scheme = "https" if "tls" in spec else "http"
+        tls = spec.get("tls", {})
+        has_tls = tls.get("mode") != "Disabled"
+        self.scheme = "https" if has_tls else "http"
         self.root = []  # the flags with which `etcdctl` has full access
         self.flags = []
-        if "tls" in spec:
-            self.add_tls(spec["tls"], names, issuer)
+        if has_tls:
+            self.add_tls(tls, names, issuer)
         self.members = [self.new_member(at) for at in range(3)]
         spawn_cluster(self.members)
         self.wait_ready()
