@@ -341,7 +341,10 @@ class PluginScenarios:
         """A real etcd is imported with revisions, leases and users. Later writes to it make the import fail."""
         name = "moved"
         with self.etcd("old") as source, tempfile.NamedTemporaryFile("w") as file:
-            json.dump(cluster(name) | {"metadata": {"namespace": NAMESPACE}}, file)
+            chosen = cluster(name) | {"metadata": {"namespace": NAMESPACE}}
+            # The source decides about TLS.
+            del chosen["spec"]["tls"]
+            json.dump(chosen, file)
             file.flush()
             flags = ["--from=https://old:2379", "--tls-secret=old", "--password-secret=old-root"]
             arguments = ["import", name, "-f", file.name, *flags]

@@ -86,7 +86,7 @@ class StatusScenarios:
         with contextlib.ExitStack() as undo:
             undo.callback(helm, "uninstall", "--ignore-not-found", "classless", "mistaken", "awaited")
             refused("not ready", lambda: release("classless", "storage.storageClassName=missing", timeout="10s"))
-            refused("auth.enabled needs TLS", release, "mistaken", "auth.enabled=true")
+            refused("auth.enabled needs TLS", release, "mistaken", "auth.enabled=true,tls.mode=Disabled")
             release("awaited")
             check(conditions("awaited")["Ready"]["status"] == "True", "Helm did not wait")
             release("awaited", "hibernated=true")

@@ -69,6 +69,7 @@ from advice import AdviceScenarios  # noqa: E402
 from alerts import AlertScenarios  # noqa: E402
 from backups import BackupScenarios, complete, scheduled, shows, start  # noqa: E402
 from cert_manager import CertManagerScenarios  # noqa: E402
+from closed import WOULD_OPEN, ClosedScenarios, try_patch  # noqa: E402
 from continuous import ContinuousScenarios  # noqa: E402
 from cut_off import CutOffScenarios  # noqa: E402
 from evidence import EvidenceScenarios  # noqa: E402
@@ -93,7 +94,7 @@ from quotas import QuotaScenarios  # noqa: E402
 from restores import RestoreScenarios  # noqa: E402
 from rollback import RollbackScenarios  # noqa: E402
 from routine import RoutineScenarios  # noqa: E402
-from security import SecurityScenarios  # noqa: E402
+from security import SecurityScenarios, refused  # noqa: E402
 from slow_disks import SlowDiskScenarios  # noqa: E402
 from status import StatusScenarios  # noqa: E402
 from successors import SuccessorScenarios  # noqa: E402
@@ -114,6 +115,7 @@ class Suite(
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
     ManualScenarios, RollbackScenarios, TakeoverScenarios, AccidentScenarios, AlertScenarios, HistoryScenarios,
     UpgradeScenarios,
+    ClosedScenarios,
     LostJobScenarios, AdviceScenarios, RoutineScenarios, UserSecretScenarios, JobScenarios,
 ):
     def __init__(self, args):
@@ -158,9 +160,11 @@ class Suite(
         check(phase == "Succeeded", f"pod {name} failed: {output}")
         return output
 
-    def etcdctl(self, name, *arguments):
+    def etcdctl(self, name, *arguments, secret=None):
+        """Runs etcdctl in a pod of its own, by TLS if there is a Secret."""
         pod = f"etcdctl-{time.monotonic_ns()}"
-        self.pod(pod, ["/usr/local/bin/etcdctl", "--endpoints", f"{name}:2379", *arguments])
+        files = ["--cacert=/tls/ca.crt", "--cert=/tls/tls.crt", "--key=/tls/tls.key"] if secret else []
+        self.pod(pod, ["/usr/local/bin/etcdctl", "--endpoints", f"{name}:2379", *files, *arguments], secret=secret)
         return self.result(pod, 110)
 
     @contextlib.contextmanager
@@ -199,14 +203,15 @@ class Suite(
         check(f"kubectl -n {namespace} apply" in notes, "the notes lack the next command")
 
     def create(self):
-        """A minimal manifest becomes a cluster with one member per node."""
+        """A minimal manifest becomes a cluster with one member per node, which only clients with a certificate can use."""
         kubectl("apply", "-f", str(MANIFESTS / "cluster-minimal.yaml"))
         kubectl("wait", "--for=condition=Ready", "--timeout=180s", "qc/demo", timeout=200)
         print("    " + kubectl("get", "qc").replace("\n", "\n    ").rstrip())
         nodes = {pod["spec"]["nodeName"] for pod in pods("demo").values()}
         count = len(get("nodes")["items"])
         check(len(nodes) == min(3, count), f"three members run on {nodes}")
-        check(self.etcdctl("demo", "put", "greeting", "hello") == "OK", "put failed")
+        check(self.etcdctl("demo", "put", "greeting", "hello", secret="demo-client") == "OK", "put failed")
+        check(conditions("demo")["Secure"]["reason"] == "MutualTls", f"the cluster reports {conditions('demo')['Secure']}")
         read = kubectl("exec", "demo-0", "--", "etcdctl", "get", "--prefix", "")
         check(read.split() == ["greeting", "hello"], f"etcdctl in a member printed {read}")
         check("https://demo-2." in kubectl("exec", "demo-0", "--", "etcdctl", "member", "list"), "peers use plaintext")
@@ -245,6 +250,7 @@ class Suite(
                 check(message in str(error), f"{error} does not name {message}")
             else:
                 raise Failure(f"a cluster with a wrong {message} was accepted")
+        refused(WOULD_OPEN, try_patch, "demo", {"tls": {"mode": "Disabled"}})
         patch("demo", {"storage": {"size": "1Mi"}})
         until(20, "the mistake is reported", lambda: conditions("demo")["Ready"]["reason"] == "SpecRefused")
         patch("demo", {"storage": {"size": "10Gi"}})
@@ -767,6 +773,7 @@ GROUPS = [
         "plugin", "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "quota",
         "wrong_target", "minority", "corrupt_chunk", "corrupt_store",
     ],
+    ["forgotten_values", "stay_plaintext", "adopt_plaintext", "closed_chart", "tls_before_start"],
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
     ["empty_successor", "old_bootstrap", "resume_successor", "restore_unplaced", "plugin_laptop", "plugin_undo"],
     ["standby", "replaced_disks"],

@@ -30,6 +30,8 @@ EXPECTED: dict[str, Expected] = {
     "awaited_node": {"patient": NONE},
     "away": {"away": NONE},
     "backup": {"saved": NONE, "restored": NAME_REUSED},
+    "closed_chart": {"sealed-chart": NONE},
+    "tls_before_start": {"undecided": NONE},
     "change_class": {"reclassed": NONE},
     "common_metadata": {"labelled": NONE},
     "compact_when_full": {"switched-on": NONE},
@@ -79,6 +81,7 @@ EXPECTED: dict[str, Expected] = {
     # Restarts without a spare member
     "budget": {"held": OUTAGE | {"StepFailed"}},
     "fill": {"full": OUTAGE | {"OutOfSpace"}},
+    "forgotten_values": {"forgetful": OUTAGE},
     "grow_first": {"sprout": NONE, "sprout-tls": OUTAGE},
     "lost_objects": {"crowd": OUTAGE},
     "quotas": {"limited": NONE, "limited-old": OUTAGE},
@@ -137,6 +140,8 @@ EXPECTED: dict[str, Expected] = {
     "static_volume": {"*": NODE_LOST},
     # PVCs of another cluster
     "adopt": {"kept": ADOPTION},
+    "adopt_plaintext": {"legacy": ADOPTION | OUTAGE},
+    "stay_plaintext": {"stayed": ADOPTION | OUTAGE | {"AccessDenied"}},
     "adopt_secured": {"heir": ADOPTION | CRASH},
     "copy": {"twin": ADOPTION | QUORUM_LOST | SCHEDULE | {"CopiedVolumes", "CertificateProblem", "HandshakeFailed"}},
     "orphans": {"orphan": ADOPTION | CRASH | {"CertificateProblem"}},
