@@ -141,6 +141,9 @@ class UserSecretScenarios:
             # This user is in the state in which release 0.8 leaves a limited one.
             declare(narrowed, name, READ_ONLY)
             reports(narrowed, "True", "AuthDisabled", "not limited")
+            declare(narrowed, name, READ_ONLY, login={"username": "app", "passwordSecretRef": {"name": "absent"}})
+            reports(narrowed, "False", "PasswordProblem", "not limited")
+            declare(narrowed, name, READ_ONLY)
             until(10, "the metric counts the user", lambda: has_metric(UNENFORCED, name, 1))
             kubectl("delete", "secret", narrowed)
             until(30, "the deleted Secret returns", lambda: reports(narrowed, "True", "AuthDisabled") and exists(narrowed))

@@ -64,7 +64,8 @@ pub struct UserSpec {
     )]
     #[x_kube(validation = Rule::new("self == oldSelf").message("the Secret of a user cannot change"))]
     pub(crate) secret_name: String,
-    /// Labels and annotations for this Secret alone. They take precedence over the cluster's `commonMetadata`.
+    /// Labels and annotations for the Secret that the operator creates for this user, and for no other Secret. They take
+    /// precedence over the cluster's `commonMetadata`.
     #[serde(default, skip_serializing_if = "CommonMetadata::is_empty")]
     pub(crate) secret_metadata: CommonMetadata,
     /// The namespace of the application, if it is another one. The operator also writes the data to the Secret

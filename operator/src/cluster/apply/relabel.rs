@@ -38,7 +38,13 @@ pub(crate) async fn relabel(
     secrets: &[OwnSecret],
 ) -> Unlabelled {
     let common = &cluster.spec.common_metadata;
-    let mut patcher = Patcher { client, cluster, common, unlabelled: Unlabelled::default() };
+    let mut patcher = Patcher {
+        client,
+        cluster,
+        common,
+        fields: "commonMetadata",
+        unlabelled: Unlabelled::default(),
+    };
     let of_pods = &cluster.spec.pods.pod_template;
     if let Some(set) = &children.set {
         let mut patch = common.patch(&set.metadata).map(|it| json!({"metadata": it}));
@@ -64,6 +70,8 @@ struct Patcher<'a> {
     client: &'a Client,
     cluster: &'a Cluster,
     common: &'a CommonMetadata,
+    /// Names the source of the entries in a message.
+    fields: &'static str,
     unlabelled: Unlabelled,
 }
 
@@ -74,7 +82,9 @@ impl Patcher<'_> {
         let mut updates = Vec::new();
         for OwnSecret { metadata, of_user } in secrets {
             let Some(patch) = self.common.secret_patch(metadata, of_user) else { continue };
-            let mut patcher = Self { unlabelled: Unlabelled::default(), ..*self };
+            let fields =
+                if of_user.is_empty() { self.fields } else { "commonMetadata or secretMetadata" };
+            let mut patcher = Self { fields, unlabelled: Unlabelled::default(), ..*self };
             updates.push(async move {
                 patcher.send::<Secret>(metadata, Some(json!({"metadata": patch}))).await;
                 (&metadata.name, patcher.unlabelled)
@@ -113,7 +123,7 @@ impl Patcher<'_> {
         else {
             return;
         };
-        let words = format!("{} {name} lacks commonMetadata: {}", K::kind(&()), reason(&error));
+        let words = format!("{} {name} lacks {}: {}", K::kind(&()), self.fields, reason(&error));
         match error {
             // The change of the object starts another reconcile.
             kube::Error::Api(status) if [404, 409].contains(&status.code) => {}

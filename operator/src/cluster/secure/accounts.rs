@@ -57,14 +57,21 @@ impl Security {
             let name = user.username();
             let outcomes =
                 Outcomes { is_synced, login: logins.remove(&name), export: exports.remove(&name) };
-            if let Some(state) = self.state(cluster, user, outcomes) {
-                reports.push(users::report(client, user, state, self.has_secret(user)));
+            let Some(mut state) = self.state(cluster, user, outcomes) else { continue };
+            // Another problem of the user must not hide its full access.
+            if let State::Unusable(_, message) = &mut state
+                && !cluster.spec.auth.enabled
+                && self.is_unenforced(cluster, user)
+            {
+                *message = format!("{message}; {}", issuance::warning(&cluster.name));
             }
+            reports.push(users::report(client, user, state, self.has_secret(user)));
         }
         let count = reports.len();
         self.must_sync_again |= briefly(reports).await != vec![true; count];
+        let unenforced = self.users.iter().map(|user| i64::from(self.is_unenforced(cluster, user)));
         let labels = [&cluster.namespace, &cluster.name];
-        metrics::UNENFORCED_USERS.with_label_values(&labels).set(self.count_unenforced(cluster));
+        metrics::UNENFORCED_USERS.with_label_values(&labels).set(unenforced.sum());
         Ok(())
     }
 
@@ -103,16 +110,13 @@ impl Security {
         })
     }
 
-    /// Counts the users whose certificate gives more access than their permissions.
-    fn count_unenforced(&self, cluster: &Cluster) -> i64 {
-        // A cluster that starts or is being restored has not reported its auth yet, and admits no client before it does.
+    /// Returns whether the certificate of a user gives more access than its permissions.
+    fn is_unenforced(&self, cluster: &Cluster, user: &QuorateUser) -> bool {
+        // A cluster that is new or being restored has not reported its auth yet.
         let is_unknown = cluster.spec.auth.enabled && self.status.auth.is_none();
-        if self.has_auth() || is_unknown || !self.switches.client.target.has_tls() {
-            return 0;
-        }
-        let is_certified =
-            |user: &QuorateUser| self.has_secret(user) || issuance::has_certificate(user, None);
-        self.users.iter().filter(|user| user.is_limited()).map(is_certified).map(i64::from).sum()
+        let lacks_auth = self.switches.client.target.has_tls() && !self.has_auth() && !is_unknown;
+        let is_certified = self.has_secret(user) || issuance::has_certificate(user, None);
+        lacks_auth && user.is_limited() && is_certified
     }
 
     /// Updates the Secrets in other namespaces. Returns the outcomes by the name of each object in the cluster.

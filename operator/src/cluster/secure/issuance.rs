@@ -60,6 +60,14 @@ pub(crate) fn refusal(cluster: &str) -> String {
     )
 }
 
+/// Returns the message for a user with limited permissions that has a certificate, while auth is off.
+pub(crate) fn warning(cluster: &str) -> String {
+    format!(
+        "the certificate is not limited to spec.permissions: it has full access, which a deletion of this user does \
+         not end; set auth.enabled in the cluster {cluster}"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use k8s_openapi::ByteString;

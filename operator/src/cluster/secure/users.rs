@@ -9,6 +9,7 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 
+use super::issuance;
 use super::names::is_object_name;
 use crate::api::v1alpha1::{QuorateCluster, QuorateUser, UserStatus};
 use crate::cluster::desired::Cluster;
@@ -59,15 +60,9 @@ pub(crate) async fn report(
         if let State::LogsIn(version) = &state { Some(version.clone()) } else { None };
     let (is_ready, is_enforced, reason, mut message) = match state {
         State::Unusable(reason, message) => (false, false, reason, message),
-        State::Unlimited if user.is_limited() => (
-            true,
-            false,
-            "AuthDisabled",
-            format!(
-                "the certificate is not limited to spec.permissions: it has full access, which a deletion of this user \
-                 does not end; set auth.enabled in the cluster {cluster}"
-            ),
-        ),
+        State::Unlimited if user.is_limited() => {
+            (true, false, "AuthDisabled", issuance::warning(cluster))
+        }
         State::Unlimited => (
             true,
             false,
