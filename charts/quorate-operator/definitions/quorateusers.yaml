@@ -124,8 +124,8 @@ spec:
                 type: array
               secretMetadata:
                 description: >-
-                  Labels and annotations for this Secret alone. They take precedence over the
-                  cluster's `commonMetadata`.
+                  Labels and annotations for the Secret that the operator creates for this user,
+                  and for no other Secret. They take precedence over the cluster's `commonMetadata`.
                 properties:
                   annotations:
                     additionalProperties:
