@@ -26,8 +26,11 @@ backup: {}
 #  target:
 #    s3: {bucket: backups, prefix: demo, region: eu-central-1, credentialsSecretRef: {name: backup-s3}}
 
-# A new cluster starts from the newest state in the target of `backup`, with its key, and empty only if there is none.
-# bootstrap: {fromNewest: true}
+# With `backup`, a new cluster starts from its newest backup in that target, and empty only if there is none.
+# To choose by hand if the target has backups:
+# bootstrap: {fromNewest: false}
+# To start from any snapshot in that target, by its file name without `.db`:
+# bootstrap: {fromBackup: {snapshot: {name: rehearsal-1f0c9a3e}}}
 
 # Default: the image of the operator when the cluster is made.
 image: {}

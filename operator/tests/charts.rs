@@ -121,7 +121,7 @@ fn cluster_chart_makes_cluster_and_backup_schedule() {
 }
 
 #[test]
-fn one_value_starts_from_the_schedules_target() {
+fn cluster_starts_from_the_schedules_target_unless_the_values_say_otherwise() {
     let store =
         json!({"target": {"s3": {"bucket": "b"}}, "encryption": {"secretRef": {"name": "k"}}});
     let mut backup = store.clone();
@@ -137,13 +137,43 @@ fn one_value_starts_from_the_schedules_target() {
     assert_eq!(bootstrap(other.clone(), &backup).unwrap(), json!({"fromNewest": other}));
     assert!(bootstrap(json!(true), &json!({})).unwrap_err().contains("set backup.target"));
     assert!(bootstrap(json!({}), &backup).unwrap_err().contains("target"));
+    assert_eq!(bootstrap(Value::Null, &backup).unwrap(), json!({"fromNewest": store}));
+
+    let spec = |values| find(&rendered(CLUSTER, &values), "QuorateCluster")["spec"].clone();
+    assert_eq!(spec(json!({"backup": backup}))["bootstrap"], json!({"fromNewest": store}));
+    assert_eq!(spec(json!({})).get("bootstrap"), None);
+}
+
+#[test]
+fn named_backup_takes_the_target_and_the_key_of_the_schedule() {
+    let (target, key) = (json!({"s3": {"bucket": "b"}}), json!({"secretRef": {"name": "k"}}));
+    let backup = json!({"schedule": "@daily", "target": target, "encryption": key});
+    let bootstrap = |source: &Value, backup: &Value| {
+        let values = json!({"bootstrap": {"fromBackup": source}, "backup": backup});
+        let objects = template(&["demo", CLUSTER], &values)?;
+        Ok::<_, String>(find(&objects, "QuorateCluster")["spec"]["bootstrap"].clone())
+    };
+    for kind in ["snapshot", "archive"] {
+        let named = json!({kind: {"name": "n"}});
+        let expected = json!({kind: {"name": "n", "target": target, "encryption": key}});
+        assert_eq!(bootstrap(&named, &backup).unwrap(), json!({"fromBackup": expected}));
+        assert!(bootstrap(&named, &json!({})).unwrap_err().contains("names no target"));
+    }
+    for complete in [
+        json!({"snapshot": {"name": "n", "target": {"gcs": {"bucket": "other"}}}}),
+        json!({"archive": {"scheduleRef": {"name": "n"}}}),
+        json!({"backupRef": {"name": "n"}}),
+    ] {
+        assert_eq!(bootstrap(&complete, &backup).unwrap(), json!({"fromBackup": complete}));
+    }
 }
 
 #[test]
 fn null_removes_any_optional_value() {
     let schema = yaml(include_str!("../../charts/quorate/values.schema.json"));
     let blocks = schema["properties"].as_object().unwrap().keys().map(String::as_str);
-    let optional = blocks.filter(|name| !["storage", "global", "enabled"].contains(name));
+    let optional =
+        blocks.filter(|name| !["storage", "global", "enabled", "bootstrap"].contains(name));
     let nested = ["backup.continuous", "backup.encryption", "tls.mode", "storage.storageClassName"];
     for path in optional.chain(nested) {
         let values = json!({

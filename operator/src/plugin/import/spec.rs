@@ -24,8 +24,8 @@ pub(super) fn parse_manifest(text: &str, name: &str) -> Result<Value> {
         fail("--filename needs one QuorateCluster; see docs/kubernetes/api.md")
     } else if !["", name].contains(&manifest.name()) {
         fail(format!("--filename names the cluster {}, not {name}", manifest.name()))
-    } else if !manifest.at("/spec/bootstrap").is_null() {
-        fail("the import sets spec.bootstrap; remove that field from the file")
+    } else if !manifest.at("/spec/bootstrap/fromBackup").is_null() {
+        fail("the import sets spec.bootstrap.fromBackup; remove that field from the file")
     } else {
         require_start(&manifest, "the imported cluster")?;
         Ok(manifest)
@@ -129,11 +129,12 @@ mod tests {
         let parsed =
             |rest: &str| parse_manifest(&format!("\u{feff}kind: QuorateCluster\r\n{rest}"), "demo");
         assert!(parsed("spec: {replicas: 1}").is_ok());
+        assert!(parsed("spec: {bootstrap: {fromNewest: {}}}").is_ok(), "the chart sets it unasked");
         for rest in [
             "spec: 1",
             "spec: {storage: []}",
             "metadata: {name: other}",
-            "spec: {bootstrap: {}}",
+            "spec: {bootstrap: {fromBackup: {}}}",
             "---\na: 1",
         ] {
             assert!(parsed(rest).is_err(), "{rest}");
