@@ -31,9 +31,9 @@ pub const SEPARATE_COPY: &str = "quorate.io/separate-copy";
 /// Restores a backup under the same name, if the cluster has the ID that the value names. The operator repeats the
 /// annotation on the PVC into which it restores.
 pub const RESTORE: &str = "quorate.io/restore";
-/// Chooses the backup for `bootstrap.fromNewest`. The value is `UID/ID` or `UID/empty`, with the UID of this cluster.
+/// Chooses the backup from which a new cluster starts. The value is `UID/ID` or `UID/empty`, with the UID of this cluster.
 pub(crate) const START_FROM: &str = "quorate.io/start-from";
-/// Ends the condition `NewerBackup` of the cluster with this UID, which keeps its data.
+/// Lets the cluster with this UID keep the data of `bootstrap.fromBackup`, although a newer backup exists.
 pub(crate) const ACCEPT_BOOTSTRAP: &str = "quorate.io/accept-bootstrap";
 
 // --- Requests: annotations that you set on a QuorateBackup ---
@@ -79,7 +79,7 @@ pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
 pub const VERIFIES_LABEL: &str = "quorate.io/verifies";
 /// On Jobs: the schedule whose backup they verify.
 pub(crate) const VERIFIES_FOR_LABEL: &str = "quorate.io/verifies-for";
-/// On Jobs: the cluster whose `bootstrap.fromNewest` they check.
+/// On Jobs: the cluster whose newest backup they look for, without restoring it.
 pub(crate) const FORECASTS_LABEL: &str = "quorate.io/forecasts";
 /// On Jobs: the schedule whose archive they verify.
 pub(crate) const VERIFIES_ARCHIVE_LABEL: &str = "quorate.io/verifies-archive";
@@ -145,7 +145,7 @@ pub(crate) const FAILED_RESTORES: &str = "quorate.io/failed-restores";
 pub(crate) const LAST_ENTRY: &str = "quorate.io/last-entry";
 /// On the Job of a restore under the same name: the UID of the PVC that it fills or reads.
 pub(crate) const JOB_CLAIM: &str = "quorate.io/claim-uid";
-/// On the Job of `bootstrap.fromNewest`: the place that it searches.
+/// On a Job that looks for the backups of a new cluster: the place that it searches.
 pub(crate) const SEARCHED: &str = "quorate.io/searched";
 /// On the Job that checks `bootstrap.fromNewest`: a hash of the latest backups at its start.
 pub(crate) const AFTER_BACKUPS: &str = "quorate.io/after-backups";

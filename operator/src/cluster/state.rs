@@ -11,6 +11,7 @@ use super::apply::forecast::rules::Forecast;
 use super::apply::slow_disks::SlowDisks;
 use super::children::Children;
 use super::decide::bootstrap::Bootstrap;
+use super::decide::gate::Gate;
 use super::decide::rollback::{Mark, Rollback};
 use super::desired::Cluster;
 use super::inventory::Replacement;
@@ -18,7 +19,9 @@ use super::observed::{Observed, Ordinal};
 use super::replies::Replies;
 use super::topology::Nodes;
 use super::volume_failure::VolumeFailure;
-use crate::api::v1alpha1::{QuorateBackupSchedule, QuorateCluster, RestoreRequest, Snapshot};
+use crate::api::v1alpha1::{
+    FromNewest, QuorateBackupSchedule, QuorateCluster, RestoreRequest, Snapshot,
+};
 
 /// The cluster that a reconcile works on. This is the result of `prepare`.
 pub(crate) struct Subject {
@@ -85,12 +88,27 @@ pub(crate) struct Start {
     /// The Job's warning that the target has a newer backup.
     pub(crate) newer_backup: Option<Warning>,
     pub(crate) bootstrap: Bootstrap,
+    /// The target of `bootstrap.fromNewest`, or the target in which a user has chosen a backup.
+    pub(crate) newest: Option<FromNewest>,
+    pub(crate) gate: Gate,
+    pub(crate) searches: SearchJobs,
     /// Whether a user has replaced or accepted the data with which the cluster began.
     pub(crate) is_data_settled: bool,
     pub(crate) lost: Option<LostRestore>,
     /// The Job, if its command has failed too often. A restore under the same name has a Job of the same name, and also
     /// sets this field.
     pub(crate) exhausted_job: Option<Job>,
+}
+
+/// The Jobs that search the targets of a new cluster's schedules.
+#[derive(Default)]
+pub(crate) struct SearchJobs {
+    /// Whether the cluster has or needs such a Job.
+    pub(crate) exist: bool,
+    /// The targets whose Job is yet to be created.
+    pub(crate) missing: Vec<FromNewest>,
+    /// The Jobs to delete.
+    pub(crate) spent: Vec<Job>,
 }
 
 /// A lost node that holds up a restore Job.

@@ -16,7 +16,7 @@ pub(crate) const RECOVERABLE: &str = "Recoverable";
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Bootstrap {
-    /// Restores a backup into the new cluster.
+    /// Restores a backup into the new cluster. If the target has a newer backup of this cluster, it waits for a choice.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) from_backup: Option<FromBackup>,
     /// Starts a new cluster from the newest backup of its namespace and name, and empty only if there is none. A cluster

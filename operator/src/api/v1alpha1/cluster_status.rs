@@ -51,7 +51,7 @@ pub struct ClusterStatus {
     pub(crate) security: SecurityStatus,
     /// `Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`,
     /// `OutOfMemory`, `SlowDisk`, `SmallStorage` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone.
-    /// `bootstrap.fromNewest` adds `Recoverable`.
+    /// `bootstrap.fromNewest` adds `Recoverable`. A new cluster is `Withheld` while its backups may have newer data.
     pub(crate) conditions: Vec<Condition>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) restore: Option<RestoreStatus>,

@@ -1,5 +1,6 @@
 //! The request to restore a cluster under its own name, and its status. The comments on fields become descriptions.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -105,6 +106,9 @@ pub struct RestoreStatus {
     pub phase: Phase,
     /// The current work, or the cause of a failure.
     pub message: String,
+    /// The time at which the request fails, if the backup that it names is still missing or incomplete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deadline: Option<Time>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,6 +7,7 @@
 //! | `relabel` | `spec.commonMetadata` on existing objects, and the `secretMetadata` of users |
 //! | `slow_disks`, `departures` | the choice of pods in the client Service |
 //! | `forecast` | the Job that tries `bootstrap.fromNewest` while the cluster lives |
+//! | `search` | the Jobs that look for backups before a cluster starts empty |
 //! | `recreate` | nothing in this phase: a dry run tells `decide` whether the StatefulSet can be recreated |
 
 pub(super) mod departures;
@@ -14,6 +15,7 @@ pub(super) mod forecast;
 pub(super) mod objects;
 pub(super) mod recreate;
 mod relabel;
+mod search;
 mod sizes;
 pub(super) mod slow_disks;
 
@@ -33,9 +35,10 @@ pub(crate) async fn apply(
     let Subject { object, children, cluster } = subject;
     let of_members = Box::pin(async {
         let unlabelled = relabel::relabel(client, cluster, children, security.own_secrets()).await;
-        let admits_clients = security.admits_clients(cluster);
+        let admits_clients = security.admits_clients(cluster) && seen.start.gate.withheld.is_none();
         let mut failures = objects::apply(client, cluster, children, seen, admits_clients).await;
         failures.extend(unlabelled.failures);
+        failures.extend(search::keep(client, subject, &seen.start.searches).await);
         let unresized = sizes::resize(client, cluster, children, &mut failures).await;
         let job_error = || pods::pod_error("jobs.", cluster.spec.jobs.as_ref()?);
         let hint = unresized.or_else(job_error).or(unlabelled.refusal);

@@ -1,7 +1,8 @@
 //! Decides, without I/O, whether a new cluster with `bootstrap.fromNewest` needs a Job, and what its status says.
 //!
 //! The Job runs `quorate snapshot resume`, which fills the first PVC from the newest state in the target. Only the Job
-//! reads the target, so only the Job can start empty.
+//! reads the target, so only the Job can start empty. These rules also apply to any other new cluster once a user has
+//! chosen a backup at its [gate](super::gate).
 //!
 //! ```text
 //! new cluster -> Running -> Complete                    the StatefulSet starts on the first PVC
@@ -38,12 +39,14 @@ use crate::values::quote;
 
 /// Lets `resume` list the candidates instead of choosing.
 pub(crate) const ASK_FLAG: &str = "--ask";
+/// Lets `resume` only report its choice.
+pub(crate) const DRY_RUN_FLAG: &str = "--dry-run";
 /// Version 0.4 has no report field for a growing archive, so the operator looks for this text in the message.
 const GROWTH_IN_0_4: &str = "an archive still grows";
 const NO_RESUME: &str = "unrecognized subcommand 'resume'";
-const RETRY_PAUSE: SignedDuration = SignedDuration::from_secs(60);
+pub(super) const RETRY_PAUSE: SignedDuration = SignedDuration::from_secs(60);
 /// If the Job cannot choose a backup, it waits for a user. Retries mostly refresh the candidates, so they can be rare.
-const DOUBT_PAUSE_MAX: SignedDuration = SignedDuration::from_mins(30);
+pub(super) const DOUBT_PAUSE_MAX: SignedDuration = SignedDuration::from_mins(30);
 const OTHER_SOURCE: &str =
     "the Job has filled the first PVC, but the target or the choice has changed meanwhile";
 const OLD_IMAGE: &str = "bootstrap.fromNewest needs version 0.4 or newer in image.tag";
@@ -391,11 +394,12 @@ pub(crate) fn describe(state: &SavedState) -> String {
 
 /// Returns whether a backup ID is safe to print. Any writer of the bucket can choose an ID, and a backtick in an ID
 /// could make other text look like a command.
-fn is_printable(id: &str) -> bool {
+pub(super) fn is_printable(id: &str) -> bool {
     !id.contains(|c: char| c.is_control() || c == '`')
 }
 
-fn choosing(Cluster { name, namespace, uid, .. }: &Cluster, id: &str) -> String {
+/// Returns the command with which a user chooses a backup.
+pub(super) fn choosing(Cluster { name, namespace, uid, .. }: &Cluster, id: &str) -> String {
     let annotation = quote(&format!("{START_FROM}={uid}/{id}"));
     format!("kubectl -n {namespace} annotate qc {name} --overwrite {annotation}")
 }

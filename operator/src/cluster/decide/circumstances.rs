@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 
+use super::gate::Gate;
 use super::growth;
 use super::wait::Wait;
 use crate::api::keys::{ADOPTED_FROM, SEPARATE_COPY};
@@ -41,6 +42,7 @@ pub struct Circumstances {
     /// Whether the next PVC would get another StorageClass than the spec names.
     pub(crate) is_class_outdated: bool,
     pub(crate) unbound: UnboundClaims,
+    pub(crate) gate: Gate,
 }
 
 impl Circumstances {
@@ -62,6 +64,7 @@ impl Circumstances {
                 .as_ref()
                 .is_some_and(|set| successor::has_other_class(cluster, set)),
             unbound: children.unbound(),
+            gate: seen.start.gate.clone(),
             is_separation_asked: is_separation_asked(object, children),
             origin: children.origin(&cluster.namespace),
             must_roll_first: must_roll_first(subject),

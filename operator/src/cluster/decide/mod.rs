@@ -8,6 +8,7 @@
 //! | a restore under the same name has its data | a step of `restore` (earlier steps run beside those below) |
 //! | members deny the operator | wait, unless the cluster is new and switches to TLS |
 //! | the next PVC would get an outdated size, class or owner | recreate the StatefulSet |
+//! | a new cluster would serve no data, or old data, beside its backups | wait at the `gate` |
 //! | `members` has a step: form, recover, repair, roll or scale | that step |
 //! | a peer URL has the wrong scheme | change the scheme; this also precedes a new learner |
 //! | otherwise | the reason of `members` or of TLS to wait, if there is one |
@@ -15,10 +16,12 @@
 pub mod bootstrap;
 pub(crate) mod circumstances;
 pub mod evidence;
+pub(crate) mod gate;
 mod growth;
 pub(crate) mod members;
 mod restore;
 pub(super) mod rollback;
+pub(crate) mod search;
 pub mod step;
 #[cfg(test)]
 mod tests;
@@ -125,6 +128,7 @@ fn for_members(
         desired.recover = observed.cluster_id;
     }
     let plan = plan(&desired, observed, circumstances, now);
+    let plan = circumstances.gate.amend(plan, &desired, observed);
     match (plan, circumstances.origin.clone()) {
         (Plan::Wait(Wait::ForeignClaims { uid }), Some(from)) => {
             Plan::Wait(Wait::CopiedClaims { uid, from })

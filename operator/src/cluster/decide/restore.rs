@@ -22,10 +22,12 @@
 //! - **The revision rises.** The Job raises it far above the highest revision seen. If the cluster has used half of
 //!   that distance when its pods are about to stop, the restore begins again.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use quorate_proto::targets::RESTORED_REVISIONS;
 
 use super::step::{RestoreStep, Step};
+use crate::api::keys::RESTORE;
 use crate::api::v1alpha1::{Phase, RestoreStatus};
 use crate::cluster::desired::Cluster;
 use crate::cluster::inventory::{
@@ -40,6 +42,9 @@ const EARLIER_ATTEMPT: &str = "the PVC and the Job of an earlier attempt are del
 const UNKNOWN_REVISION: i64 = 2_000_000_000;
 /// The first member of a healthy restore is ready within this time.
 const START_S_MAX: i64 = 120;
+/// A request may name a backup that is still being saved. But a mistyped name may match another backup days later, and
+/// the restore would then replace all data by surprise. So a request waits only this long for its backup.
+const BACKUP_WAIT_MAX: SignedDuration = SignedDuration::from_hours(1);
 
 /// The next action of a restore.
 pub(crate) enum Next {
@@ -73,7 +78,27 @@ impl<'a> Rules<'a> {
             (None, Some(request)) => (Some(&request.text), self.answer(request)),
             (None, None) => return (self.clean_up(), None),
         };
-        (next, request.map(|text| RestoreStatus { request: text.clone(), phase, message }))
+        let status = |text: &String| RestoreStatus {
+            request: text.clone(),
+            phase,
+            message,
+            deadline: self.deadline().filter(|_| phase == Phase::Pending).map(Time),
+        };
+        (next, request.map(status))
+    }
+
+    /// Returns the time at which the request fails, if it is waiting for its backup.
+    fn deadline(&self) -> Option<Timestamp> {
+        let request = self.state.request.as_ref()?;
+        let is_missing = matches!(request.source, Source::Missing(_));
+        // Kubernetes stores whole seconds.
+        let first = Timestamp::from_second(self.now.as_second() + BACKUP_WAIT_MAX.as_secs()).ok();
+        self.reported_deadline(request).or(first).filter(|_| is_missing)
+    }
+
+    fn reported_deadline(&self, request: &Request) -> Option<Timestamp> {
+        let reported = self.state.reported.as_ref().filter(|it| it.request == request.text)?;
+        reported.deadline.as_ref().map(|time| time.0)
     }
 
     fn inventory(&self) -> &'a Inventory {
@@ -109,10 +134,13 @@ impl<'a> Rules<'a> {
         // A failed request stays failed. If it ran later, once the cause is gone, it would replace newer writes.
         let has_failed =
             self.inventory().volumes.iter().any(|it| it.knows_failure_of(&request.text));
+        // The backup may exist by now, if it has appeared while the operator was down. It is too late all the same.
+        let is_late = self.reported_deadline(request).is_some_and(|deadline| self.now >= deadline);
         match (reported.filter(|_| was(Phase::Failed)), &request.source) {
             (Some(failed), _) => (Next::Members, Phase::Failed, failed.message.clone()),
             (None, Source::Invalid(reason)) => failure(reason),
             (None, _) if has_failed => failure("this request has failed before"),
+            (None, _) if is_late => failure("the request has waited an hour for its backup"),
             (None, _) => self.prepare(request),
         }
     }
@@ -155,7 +183,9 @@ impl<'a> Rules<'a> {
             return self.finish(job, staged);
         }
         let from = match &request.source {
-            Source::Missing(reason) => return (Next::Members, Phase::Pending, reason.clone()),
+            Source::Missing(reason) => {
+                return (Next::Members, Phase::Pending, self.waiting(reason));
+            }
             Source::Former(id, skipped) => Some((*id, self.former_volumes(*id, skipped))),
             _ => None,
         };
@@ -181,6 +211,16 @@ impl<'a> Rules<'a> {
         let start =
             RestoreStep::StartJob { volume: staged.clone(), source: source.cloned().map(Box::new) };
         working(Next::Prepare(Box::new(job.map_or(start, delete_job))), "the restore Job starts")
+    }
+
+    /// Describes a request whose backup is missing.
+    fn waiting(&self, reason: &str) -> String {
+        let Cluster { name, namespace, .. } = self.cluster;
+        let end = self.deadline().map(|time| format!("; the request fails at {time}"));
+        format!(
+            "{reason}{}; to cancel it, run `kubectl -n {namespace} annotate qc {name} {RESTORE}-`",
+            end.unwrap_or_default()
+        )
     }
 
     /// Returns a running member whose PVC a user has deleted. Kubernetes keeps that PVC only until the pod ends.
@@ -528,6 +568,38 @@ mod tests {
         let (observed, mut state) = filled(Role::Staged);
         state.inventory.volumes[0].failed_requests.push(hash(&"r".into()));
         assert!(matches!(verdict(&observed, &state), (Next::Members, Phase::Failed, _)));
+    }
+
+    #[test]
+    fn request_waits_an_hour_for_its_backup() {
+        let (observed, mut state) = filled(Role::Staged);
+        state.inventory.volumes.pop();
+        state.job = None;
+        let cluster = &validate(&object(), Limits::default());
+        let missing = Source::Missing("no backup".to_owned());
+        let mut at = |second, text: &str, source: &Source| {
+            let source = source.clone();
+            state.request = Some(Request { text: text.to_owned(), replaces: ID, source });
+            let now = Timestamp::from_second(second).unwrap();
+            let rules =
+                Rules { cluster, observed: &observed, state: &state, has_certificates: true, now };
+            let (next, status) = rules.next();
+            state.reported.clone_from(&status);
+            let RestoreStatus { phase, deadline, .. } = status.unwrap();
+            (phase, deadline.map(|time| time.0.as_second()), matches!(next, Next::Members))
+        };
+        assert_eq!(at(0, "first", &missing), (Phase::Pending, Some(3600), true));
+        assert_eq!(at(3599, "first", &missing), (Phase::Pending, Some(3600), true));
+        assert_eq!(at(3600, "first", &missing), (Phase::Failed, None, true));
+        assert_eq!(at(3601, "first", &Source::Backup), (Phase::Failed, None, true));
+
+        assert_eq!(at(4000, "second", &missing), (Phase::Pending, Some(7600), true));
+        assert_eq!(at(7599, "second", &Source::Backup), (Phase::Restoring, None, false));
+        assert_eq!(at(9000, "second", &Source::Backup), (Phase::Restoring, None, false));
+
+        at(10_000, "while the operator is down", &missing);
+        let late = at(90_000, "while the operator is down", &Source::Backup);
+        assert_eq!(late, (Phase::Failed, None, true));
     }
 
     #[test]

@@ -35,6 +35,10 @@ pub(crate) enum Step {
     StartRestore {
         snapshot: Box<Snapshot>,
     },
+    /// Deletes the first PVC of a new cluster, which has an outdated backup. [`gate`](super::gate) says why that is safe.
+    DiscardRestore {
+        uid: String,
+    },
     CreateSet {
         replicas: u32,
     },
@@ -181,7 +185,9 @@ impl Step {
     pub(crate) fn reason(&self) -> &'static str {
         match self {
             Self::CreateSeed | Self::CreateSet { .. } => "Creating",
-            Self::StartRestore { .. } | Self::Switch(_) => "Restoring",
+            Self::StartRestore { .. } | Self::DiscardRestore { .. } | Self::Switch(_) => {
+                "Restoring"
+            }
             Self::DeleteSeed => "ClusterFormed",
             Self::SetReplicas { .. } => "ScalingPods",
             Self::OfferTemplate
@@ -226,6 +232,7 @@ impl fmt::Display for Step {
             Self::StartRestore { .. } => {
                 f.write_str("restore the backup to the disk of the first member")
             }
+            Self::DiscardRestore { .. } => f.write_str("delete the PVC with the outdated backup"),
             Self::CreateSet { replicas } => write!(f, "start {replicas} pods"),
             Self::SetReplicas { replicas: 0 } => f.write_str("stop all pods and keep their disks"),
             Self::SetReplicas { replicas } => write!(f, "change the number of pods to {replicas}"),

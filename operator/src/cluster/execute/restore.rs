@@ -351,8 +351,12 @@ mod tests {
         ] {
             let reply = json!({"code": code, "message": "exceeded quota"});
             let error = kube::Error::Api(serde_json::from_value(reply).unwrap()).into();
-            let mut status =
-                RestoreStatus { request: String::new(), phase: before, message: String::new() };
+            let mut status = RestoreStatus {
+                request: String::new(),
+                phase: before,
+                message: String::new(),
+                deadline: None,
+            };
             report_refusal(&mut status, &step, &error, "demo-restore");
             assert!(status.phase == after && status.message.contains(words), "{status:?}");
         }

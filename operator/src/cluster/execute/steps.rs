@@ -26,7 +26,7 @@ use crate::cluster::apply::departures::Clients;
 use crate::cluster::apply::recreate::recreate;
 use crate::cluster::decide::step::Step;
 use crate::cluster::manifests::{self, jobs};
-use crate::cluster::observe::backups::key_of;
+use crate::cluster::observe::backups::{key_of, name_namesakes};
 use crate::cluster::observed::{Ordinal, Restore};
 use crate::member_client::{MemberClient, leading};
 use crate::objects::{Find as _, belongs_to, delete_params};
@@ -39,6 +39,9 @@ impl Executor<'_> {
             Step::CreateSeed => self.create::<ConfigMap>(manifests::seed(self.cluster)).await,
             Step::DeleteSeed => self.delete_map(&self.cluster.seed_name()).await,
             Step::StartRestore { snapshot } => self.start_restore(snapshot).await,
+            Step::DiscardRestore { uid } => {
+                self.delete::<PersistentVolumeClaim>(&self.cluster.claim_name(0), uid, None).await
+            }
             Step::CreateSet { replicas } => {
                 let set =
                     manifests::stateful_set(self.cluster, *replicas, self.children.generation());
@@ -177,7 +180,7 @@ impl Executor<'_> {
 
     async fn start_restore(&self, snapshot: &Snapshot) -> Result<(), StepError> {
         let Snapshot { name, target } = snapshot;
-        let from_newest = self.object.spec.bootstrap.from_newest.as_ref();
+        let from_newest = self.seen.start.newest.as_ref();
         // Delete the earlier Job first. Otherwise a later reconcile could take its success as proof that a new PVC is
         // filled.
         self.delete_earlier_job().await?;
@@ -203,6 +206,9 @@ impl Executor<'_> {
             }
         };
         let spec = job.spec.get_or_insert_default();
+        if from_newest.is_some() {
+            name_namesakes(&self.context.client, self.cluster, spec).await;
+        }
         join_archiver(&self.context.client, &self.cluster.namespace, target, spec).await?;
         self.create::<Job>(json!(job)).await
     }

@@ -1,5 +1,5 @@
 //! Builds the Jobs that fill a PVC from a backup: for `bootstrap.fromBackup`, for `bootstrap.fromNewest`, and for a
-//! restore under the same name.
+//! restore under the same name. Also builds the Job that searches a schedule's target before an empty start.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use quorate_proto::targets::RESTORED_REVISIONS;
 use serde_json::json;
 
 use super::DATA;
-use crate::api::keys::{JOB_CLAIM, SEARCHED, TEMPLATE_LABEL};
+use crate::api::keys::{FORECASTS_LABEL, JOB_CLAIM, SEARCHED, TEMPLATE_LABEL};
 use crate::api::v1alpha1::{
     Archive, FromNewest, Image, QuorateCluster, Store, Target, VolumeClaim,
 };
@@ -248,9 +248,41 @@ pub(crate) fn resuming(
 
 /// Returns whether a Job of [`resuming`] has the choice of a user.
 pub(crate) fn obeys_choice(job: &Job) -> bool {
+    has_flag(job, CHOICE_FLAG)
+}
+
+/// Returns whether a Job of [`restoring`] restores a time or a revision, so that its user wants an older state.
+pub(crate) fn restores_moment(job: &Job) -> bool {
+    has_flag(job, "--to-time=") || has_flag(job, "--to-revision=")
+}
+
+fn has_flag(job: &Job, flag: &str) -> bool {
     let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
     let containers = pod.into_iter().flat_map(|pod| &pod.containers);
-    containers.flat_map(|it| it.args.iter().flatten()).any(|arg| arg.starts_with(CHOICE_FLAG))
+    containers.flat_map(|it| it.args.iter().flatten()).any(|arg| arg.starts_with(flag))
+}
+
+/// Returns the name of the Job of [`searching`]. Corrected settings give another name, and so another Job.
+pub(crate) fn search_name(cluster: &Cluster, from: &FromNewest) -> String {
+    let settings = hash(&json!([cluster.uid, cluster.restore_settings(), from]));
+    format!("{}-search-{settings:.8}", cluster.name)
+}
+
+/// Returns the Job that reports which backup of this cluster a target has. It writes nothing.
+pub(crate) fn searching(cluster: &Cluster, object: &QuorateCluster, from: &FromNewest) -> Job {
+    // The flag names the running cluster, whose archive may grow. No cluster has the ID 0.
+    let dry_run = format!("{}=0", bootstrap::DRY_RUN_FLAG);
+    let args = vec!["resume".to_owned(), bootstrap::location(&from.target), dry_run];
+    let mut spec = job::running(object, from.store(), args, 1);
+    name_owner(&mut spec, cluster);
+    // The operator repeats a failed Job itself, and must not miss a success.
+    spec.backoff_limit = Some(0);
+    spec.ttl_seconds_after_finished = None;
+    let mut metadata = cluster.metadata(&search_name(cluster, from));
+    // Selectors find the members' pods by the cluster's labels, so the Job must not have those labels.
+    metadata.labels = Some(map(&[(FORECASTS_LABEL, &cluster.name)]));
+    metadata.annotations = Some(map(&[(SEARCHED, &bootstrap::place(&from.target))]));
+    uncontrolled_job(metadata, spec)
 }
 
 /// Returns whether the report of a successful Job proves that auth is on in the restored data. Older images report

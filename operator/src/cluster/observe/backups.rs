@@ -1,9 +1,15 @@
-//! Finds the snapshot or the archive that a restore names, and its encryption key.
+//! Finds the snapshot or the archive that a restore names, and its encryption key. Also finds the other clusters whose
+//! backups a new cluster may meet in its target.
 
-use kube::{Api, Client};
+use k8s_openapi::api::batch::v1::JobSpec;
+use kube::api::ListParams;
+use kube::core::PartialObjectMeta;
+use kube::{Api, Client, ResourceExt as _};
+use quorate_proto::jobs::{LivingNamesakes, NAMESAKES_VARIABLE};
 
 use crate::api::v1alpha1::{
-    Archive, Encryption, FromBackup, QuorateBackup, QuorateBackupSchedule, Snapshot, SnapshotSource,
+    Archive, Encryption, FromBackup, QuorateBackup, QuorateBackupSchedule, QuorateCluster,
+    Snapshot, SnapshotSource,
 };
 use crate::backup;
 use crate::backup::archiver::{archive_name, knows_archives};
@@ -11,6 +17,28 @@ use crate::cluster::desired::Cluster;
 use crate::cluster::observed::Restore;
 use crate::objects::Find as _;
 use crate::values::is_object_name;
+
+/// Keeps a Job's variable far below the limit of the kernel. Any further namesake counts as missing.
+const NAMESAKES_MAX: u32 = 2000;
+
+/// Tells a Job of `resume` which clusters of this name exist in other namespaces. Their backups cause no doubt.
+///
+/// An operator that watches one namespace may not list the others. After that or any other error, the Job knows of no
+/// such cluster, which can only make the start wait for a user.
+pub(crate) async fn name_namesakes(client: &Client, cluster: &Cluster, job: &mut JobSpec) {
+    let Cluster { name, namespace, .. } = cluster;
+    let api: Api<QuorateCluster> = Api::all(client.clone());
+    let named = ListParams::default().fields(&format!("metadata.name={name}")).limit(NAMESAKES_MAX);
+    let found = api.find_all_metadata(&named).await.map(|list| list.items).unwrap_or_default();
+    let owner_of = |other: PartialObjectMeta<QuorateCluster>| {
+        let is_living = other.metadata.deletion_timestamp.is_none();
+        let place = other.namespace().filter(|place| is_living && place != namespace)?;
+        Some(format!("{place}/{name}"))
+    };
+    let owner = format!("{namespace}/{name}");
+    let living = LivingNamesakes::new(&owner, found.into_iter().filter_map(owner_of));
+    backup::job::set_variable(job, NAMESAKES_VARIABLE, &living.0);
+}
 
 /// Finds the snapshot or the archive that a restore names.
 pub(crate) async fn find_backup(

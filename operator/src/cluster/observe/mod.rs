@@ -18,6 +18,7 @@ mod members;
 mod nodes;
 mod overdue;
 pub(super) mod restore;
+mod search;
 pub(super) mod start;
 mod topology;
 

@@ -1,20 +1,24 @@
 //! Reads the Job that fills the first PVC of a new cluster from `bootstrap.fromBackup` or `bootstrap.fromNewest`.
 //!
-//! [`bootstrap`] has the rules for `bootstrap.fromNewest`.
+//! [`bootstrap`] has the rules for `bootstrap.fromNewest`, and [`gate`](crate::cluster::decide::gate) those for an
+//! outdated `fromBackup`.
 
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::jiff::Timestamp;
 use kube::{Api, Client, ResourceExt as _};
-use quorate_proto::jobs::Fault;
+use quorate_proto::jobs::{Fault, Report};
 
 use super::backups::{find_backup, key_of};
-use super::lost_restore;
-use crate::api::keys::{ACCEPT_BOOTSTRAP, SEARCHED, START_FROM, TEMPLATE_LABEL};
+use super::{lost_restore, search};
+use crate::api::keys::{
+    ACCEPT_BOOTSTRAP, CREATED_BY_RESTORE, SEARCHED, START_FROM, TEMPLATE_LABEL,
+};
 use crate::api::v1alpha1::{BootstrapPhase, BootstrapStatus, FromBackup, FromNewest, Snapshot};
 use crate::backup::settings::knows_keys;
 use crate::backup::{self, Outcome};
 use crate::cluster::children::tag;
 use crate::cluster::decide::bootstrap::{self, Attempt, AttemptState, Setting};
+use crate::cluster::decide::gate::{Cause, Withheld};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::jobs;
 use crate::cluster::observed::{Observed, Restore};
@@ -46,14 +50,19 @@ pub(super) async fn read(
         let original_seen = status.original_seen;
         *status = BootstrapStatus { original_seen, ..bootstrap::running(status.target.clone()) };
     }
+    search::read(client, subject, observed, &mut start).await?;
     if is_restored || !bootstrap::is_new(observed) {
         return Ok(start);
     }
-    let uses_newest = from_newest(cluster).is_some() || start.bootstrap.reported.is_some();
-    if uses_newest && read_attempt(&mut start, client, subject).await? {
+    start.newest = start.newest.take().or(newest_source(client, subject).await?);
+    let uses_newest = start.newest.is_some() || start.bootstrap.reported.is_some();
+    if uses_newest && read_attempt(&mut start, client, subject, observed).await? {
         observed.restore = start.bootstrap.restore(observed, Timestamp::now());
     } else {
-        observed.restore = read_from_backup(client, cluster, &mut start).await?;
+        // A Job of `fromBackup` has come first, so any other source can only replace its result.
+        start.gate.has_other_source = start.newest.take().is_some();
+        observed.restore = read_from_backup(client, subject, &mut start).await?;
+        keep_outdated(subject, &mut start);
     }
     if matches!(observed.restore, Some(Restore::Running | Restore::NotStarted(_))) {
         // The cluster is new, so no member has run on its first PVC.
@@ -63,8 +72,29 @@ pub(super) async fn read(
     Ok(start)
 }
 
+/// Returns the target in which `resume` looks: that of `fromNewest`, or that of `fromBackup` if a user has chosen another
+/// backup there.
+async fn newest_source(client: &Client, subject: &Subject) -> kube::Result<Option<FromNewest>> {
+    let Subject { object, cluster, .. } = subject;
+    let choice = bootstrap::choice(object.annotations().get(START_FROM), &cluster.uid);
+    let Some(source) = cluster.spec.bootstrap.from_backup.as_ref().filter(|_| choice.is_some())
+    else {
+        return Ok(from_newest(cluster).cloned());
+    };
+    let Restore::NotStarted(named) = find_backup(client, cluster, source.clone()).await? else {
+        return Ok(None);
+    };
+    let encryption = key_of(client, &cluster.namespace, source).await?;
+    Ok(Some(FromNewest { target: named.target, encryption }))
+}
+
 /// Reads the setting and its Job. Returns false if a Job of `fromBackup` has come first, and works.
-async fn read_attempt(start: &mut Start, client: &Client, subject: &Subject) -> kube::Result<bool> {
+async fn read_attempt(
+    start: &mut Start,
+    client: &Client,
+    subject: &Subject,
+    observed: &Observed,
+) -> kube::Result<bool> {
     let Subject { object, cluster, .. } = subject;
     let api: Api<Job> = Api::namespaced(client.clone(), &cluster.namespace);
     let job = api.find(&cluster.restore_name()).await?;
@@ -72,12 +102,16 @@ async fn read_attempt(start: &mut Start, client: &Client, subject: &Subject) -> 
     let job = job
         .filter(|job| belongs_to(job, &cluster.uid) && job.metadata.deletion_timestamp.is_none());
     let choice = bootstrap::choice(object.annotations().get(START_FROM), &cluster.uid);
+    let setting = setting(cluster, start.newest.as_ref(), choice);
     if let Some(job) = job {
         let state = state_of(&job, Outcome::of(client, &job).await?);
         let Some(target) = job.annotations().get(SEARCHED) else {
-            let works = matches!(state, AttemptState::Running | AttemptState::Succeeded(_));
-            start.bootstrap.setting =
-                if works { Setting::Absent } else { setting(cluster, choice) };
+            let works = match state {
+                AttemptState::Running => !waits_with_old_settings(&job, cluster),
+                AttemptState::Succeeded(_) => observed.disks() > 0,
+                AttemptState::Stuck(_) | AttemptState::Failed(..) => false,
+            };
+            start.bootstrap.setting = if works { Setting::Absent } else { setting };
             return Ok(!works);
         };
         match &state {
@@ -85,7 +119,7 @@ async fn read_attempt(start: &mut Start, client: &Client, subject: &Subject) -> 
             AttemptState::Succeeded(it) => start.has_auth = jobs::proves_auth(Some(it)),
             _ => {}
         }
-        let desired = from_newest(cluster).map(|it| jobs::resume_settings(cluster, it, choice));
+        let desired = start.newest.as_ref().map(|it| jobs::resume_settings(cluster, it, choice));
         start.bootstrap.attempt = Some(Attempt {
             is_outdated: job.annotations().get(TEMPLATE_LABEL) != desired.as_ref(),
             is_chosen: jobs::obeys_choice(&job),
@@ -93,7 +127,7 @@ async fn read_attempt(start: &mut Start, client: &Client, subject: &Subject) -> 
             ..Attempt::new(target.clone(), state)
         });
     }
-    start.bootstrap.setting = setting(cluster, choice);
+    start.bootstrap.setting = setting;
     Ok(true)
 }
 
@@ -101,8 +135,8 @@ fn from_newest(cluster: &Cluster) -> Option<&FromNewest> {
     cluster.spec.bootstrap.from_newest.as_ref()
 }
 
-fn setting(cluster: &Cluster, choice: Option<&str>) -> Setting {
-    match from_newest(cluster) {
+fn setting(cluster: &Cluster, newest: Option<&FromNewest>, choice: Option<&str>) -> Setting {
+    match newest {
         None => Setting::Absent,
         Some(_) if jobs::lacks_resume(&cluster.spec.pods.image) => Setting::OldImage,
         Some(FromNewest { target, .. }) => {
@@ -134,9 +168,10 @@ pub(crate) fn state_of(job: &Job, outcome: Outcome) -> AttemptState {
 /// the backup.
 async fn read_from_backup(
     client: &Client,
-    cluster: &Cluster,
+    subject: &Subject,
     start: &mut Start,
 ) -> kube::Result<Option<Restore>> {
+    let cluster = &subject.cluster;
     let jobs: Api<Job> = Api::namespaced(client.clone(), &cluster.namespace);
     let name = cluster.restore_name();
     let job = jobs.find(&name).await?.filter(|job| belongs_to(job, &cluster.uid));
@@ -159,12 +194,37 @@ async fn read_from_backup(
         Some(End::Complete) => {
             start.has_auth = jobs::proves_auth(success.as_ref());
             start.newer_backup = jobs::newer_backup(success.as_ref());
+            if let Some(withheld) = success.and_then(|report| outdated(subject, &job, &report)) {
+                start.gate.withheld = Some(withheld);
+            }
             Restore::Done
         }
         // A restore never writes to a directory with data, so another attempt can overwrite nothing.
         Some(_) if is_corrected => return usable_restore(client, cluster).await,
         Some(_) => Restore::Failed(message.unwrap_or_else(|| format!("see the Job {name}"))),
     }))
+}
+
+/// Returns the reason to wait after a successful Job of `fromBackup`, unless its user is known to want an older state.
+fn outdated(subject: &Subject, job: &Job, report: &Report) -> Option<Withheld> {
+    // `kubectl quorate restore` has named any newer backup before it asked its user.
+    let is_confirmed = subject.object.annotations().contains_key(CREATED_BY_RESTORE);
+    Withheld::after_restore(&subject.cluster, report)
+        .filter(|_| !is_confirmed && !jobs::restores_moment(job))
+}
+
+/// Keeps an outdated cluster waiting until a user accepts its data. The Job's report may be gone long before that.
+fn keep_outdated(subject: &Subject, start: &mut Start) {
+    let is_outdated = |withheld: &Withheld| withheld.cause == Cause::OutdatedBackup;
+    let reported = Withheld::reported(&subject.object.status_or_default()).filter(is_outdated);
+    let Some(outdated) = start.gate.withheld.take_if(|it| is_outdated(it)).or(reported) else {
+        return;
+    };
+    // The condition `NewerBackup` is for a cluster that serves old data unasked, which this cluster never does.
+    start.newer_backup = None;
+    if !start.is_data_settled {
+        start.gate.withheld = Some(outdated);
+    }
 }
 
 /// Finds the backup from which the spec restores this cluster, and refuses an image that cannot decrypt it.
@@ -204,13 +264,14 @@ mod tests {
 
     use http::{Request, Response};
     use kube::client::Body;
-    use quorate_proto::jobs::{Report, Warning, WarningKind};
+    use quorate_proto::jobs::{Warning, WarningKind};
     use serde_json::{Value, json};
 
     use super::*;
     use crate::api::v1alpha1::QuorateCluster;
     use crate::cluster::children::Children;
     use crate::cluster::decide::Choice;
+    use crate::cluster::decide::gate::WITHHELD;
     use crate::cluster::decide::members::plan;
     use crate::cluster::decide::step::{Plan, Step};
     use crate::cluster::observed::{Claim, Id};
@@ -239,8 +300,11 @@ mod tests {
         let state = json!({"terminated": {"exitCode": code, "message": report.encode()}});
         let pod = json!({"metadata": {}, "status": {"containerStatuses": [{"name": "snapshot", "state": state}]}});
         let server = tower::service_fn(move |request: Request<Body>| {
-            let is_job = request.uri().path().ends_with("/demo-restore");
-            let reply = if is_job { job.clone() } else { json!({"metadata": {}, "items": [pod]}) };
+            let reply = match request.uri().path().rsplit('/').next() {
+                Some("demo-restore") => job.clone(),
+                Some("pods") => json!({"metadata": {}, "items": [pod]}),
+                _ => json!({"metadata": {}, "items": []}),
+            };
             async move { Ok::<_, Infallible>(Response::new(Body::from(reply.to_string().into_bytes()))) }
         });
         Client::new(server, "shop")
@@ -269,6 +333,7 @@ mod tests {
         let start = read(client, &subject, &mut observed).await.unwrap();
         let now = Timestamp::now();
         let plan = plan(&cluster.desired, &observed, &Default::default(), now);
+        let plan = start.gate.amend(plan, &cluster.desired, &observed);
         let choice = Choice { plan: plan.clone(), preparation: None, restore: None };
         let inputs = status::Inputs {
             subject: &subject,
@@ -331,11 +396,76 @@ mod tests {
         assert!(!object.status_or_default().is("Stalled"));
     }
 
-    #[tokio::test]
-    async fn newer_backup_shows_until_it_is_accepted() {
+    fn passing_over() -> Report {
         let mut report = Report::default();
         report.warnings.push(Warning::new(WarningKind::NewerBackup, "a backup may be newer"));
         report.warnings[0].snapshot = Some("late.db".to_owned());
+        report
+    }
+
+    /// Returns a cluster that restores an archive, up to the given point.
+    fn from_archive(mut point: Value) -> QuorateCluster {
+        point["name"] = json!("early");
+        point["target"] = json!({"s3": {"bucket": "b"}});
+        object(json!({"fromBackup": {"archive": point}}))
+    }
+
+    fn restored(object: &QuorateCluster, report: &Report) -> Client {
+        let cluster = validate(object, Limits::default());
+        let store = crate::api::v1alpha1::Store { target: &Default::default(), encryption: None };
+        client(jobs::restoring(&cluster, object, store, "early"), report)
+    }
+
+    #[tokio::test]
+    async fn outdated_backup_waits_for_a_choice() {
+        let mut waiting = from_archive(json!({}));
+        let client = restored(&waiting, &passing_over());
+        assert!(matches!(reconcile(&client, &mut waiting, None).await, Plan::Wait(_)));
+        let status = waiting.status_or_default();
+        let ready = &status.conditions[0];
+        assert!(ready.reason == "BootstrapInDoubt" && ready.message.contains("=u1/late.db`"));
+        assert!(status.is(WITHHELD) && !status.is(NEWER_BACKUP));
+
+        // The wait outlasts the report.
+        let silent = restored(&waiting, &Report::default());
+        let start = Plan::Do(Step::CreateSet { replicas: 3 });
+        let discard = Plan::Do(Step::DiscardRestore { uid: String::new() });
+        for (key, value, expected) in [
+            (ACCEPT_BOOTSTRAP, "u0", None),
+            (START_FROM, "u0/late.db", None),
+            (ACCEPT_BOOTSTRAP, "u1", Some(&start)),
+            (START_FROM, "u1/late.db", Some(&discard)),
+        ] {
+            let mut object = waiting.clone();
+            object.annotations_mut().insert(key.to_owned(), value.to_owned());
+            let plan = reconcile(&silent, &mut object, None).await;
+            assert_eq!(Some(&plan).filter(|it| matches!(it, Plan::Do(_))), expected, "{value}");
+            assert_eq!(object.status_or_default().is(WITHHELD), plan != start);
+        }
+        waiting.spec.bootstrap = newest().spec.bootstrap;
+        assert_eq!(reconcile(&client, &mut waiting, None).await, discard);
+    }
+
+    #[tokio::test]
+    async fn wanted_older_state_starts() {
+        let mut of_plugin = from_archive(json!({}));
+        of_plugin.annotations_mut().insert(CREATED_BY_RESTORE.to_owned(), "{}".to_owned());
+        let timed = from_archive(json!({"toTime": "2026-01-01T00:00:00Z"}));
+        for mut object in [of_plugin, timed, from_archive(json!({"toRevision": 5}))] {
+            let client = restored(&object, &passing_over());
+            // A later change of the spec does not discard that state either.
+            for bootstrap in [object.spec.bootstrap.clone(), newest().spec.bootstrap] {
+                object.spec.bootstrap = bootstrap;
+                let plan = reconcile(&client, &mut object, None).await;
+                assert_eq!(plan, Plan::Do(Step::CreateSet { replicas: 3 }));
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn newer_backup_of_a_clone_shows_until_it_is_accepted() {
+        let mut report = passing_over();
+        report.findings.may_be_unrelated = true;
         let mut object = object(json!({"fromBackup": {"backupRef": {"name": "early"}}}));
         let metadata = validate(&object, Limits::default()).metadata("demo-restore");
         let client = client(Job { metadata, ..Job::default() }, &report);

@@ -13,6 +13,7 @@
 //! | `Colocated` | the node of each pod; a list of all nodes that is at most ten minutes old | the watch of pods |
 //! | `SmallStorage`, `OldStorageClass` | the capacity and the class of each PVC | the watch of PVCs |
 //! | `Hibernated`, `OutOfMemory` | the pods and their last exits | the watch of pods |
+//! | `Withheld` | the report of a search Job, or of the restore Job | polls every 2 s |
 //! | `Stalled` | the validation, or the restore Job | the watch of clusters |
 //!
 //! The operator replaces a silent watch after 40 s, and reads all evidence again after an hour. If a reconcile fails or
@@ -22,6 +23,7 @@
 mod backups;
 pub(crate) mod health;
 mod members;
+mod origin;
 mod problems;
 pub(crate) mod remarks;
 mod routine;
@@ -120,6 +122,7 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
     {
         conditions.push(condition(&old.conditions, generation, type_, found, now));
     }
+    origin::amend(&mut conditions, inputs, &old.conditions);
     conditions.extend(colocated(inputs, old));
     conditions.extend(applied.forecast.condition(&old.conditions, generation, now));
 

@@ -100,10 +100,26 @@ impl<'a> Catalog<'a> {
             candidates.iter().max_by_key(|it| (it.backup.to_revision, &it.backup.to_time));
         let reason = match (highest, doubts.is_empty()) {
             (Some(newest), true) => return Ok(*newest),
-            (None, true) => format!("{} has no backup in {}", self.owner, self.urls()),
+            (None, true) => {
+                candidates = self.newest_of_namesakes();
+                format!("{} has no backup in {}", self.owner, self.urls())
+            }
             _ => format!("the newest state of {} is in doubt: {}", self.owner, doubts.join("; ")),
         };
         Err(Refusal { reason, candidates })
+    }
+
+    /// Returns the backups that may have the newest state of a cluster with this name in another namespace.
+    fn newest_of_namesakes(&self) -> Vec<Entry<'a>> {
+        let is_namesake =
+            |newest: &&Newest| newest.owner.rsplit('/').next() == self.owner.rsplit('/').next();
+        let is_offered = |Entry { listed, backup }: &Entry| {
+            let namesakes = listed.listing.newest.iter().filter(is_namesake);
+            let mut ids =
+                namesakes.flat_map(|newest| newest.backup.iter().chain(&newest.candidates));
+            ids.any(|id| *id == backup.id)
+        };
+        self.entries().filter(is_offered).collect()
     }
 
     /// Returns the backup with this ID, of any owner.
@@ -282,6 +298,16 @@ pub(super) mod tests {
         assert_eq!(newest(json!({"doubt": "corrupt", "candidates": ["n@a"]})), "? n@a");
         let strangers = [backup("old.db", None, 1, 1), backup("x.db", Some("shop/x"), 2, 2)];
         assert_eq!(ids(catalog(&[listed(&strangers, Value::Null)]).newest()), "? old.db");
+    }
+
+    #[test]
+    fn backup_of_another_namespace_is_only_offered() {
+        let backups = [backup("1.db", Some(OWNER), 1, 1), backup("2.db", Some(OWNER), 2, 2)];
+        let listings = [listed(&backups, json!({"backup": "2.db"}))];
+        for (owner, expected) in [("store/demo", "? 2.db"), ("shop/other", "?")] {
+            let catalog = Catalog { owner: owner.to_owned(), ..catalog(&listings) };
+            assert_eq!(ids(catalog.newest()), expected);
+        }
     }
 
     #[test]

@@ -47,14 +47,13 @@ use crate::api::v1alpha1::{
 use crate::backup::backoff::{self, SecretVersions};
 use crate::backup::forecast::{address, advanced, cannot_save, has_failed_save};
 use crate::backup::{job, settings};
-use crate::cluster::decide::bootstrap::{self, AttemptState, inert, place};
+use crate::cluster::decide::bootstrap::{self, AttemptState, DRY_RUN_FLAG, inert, place};
 use crate::cluster::desired::{Cluster, map};
 use crate::cluster::manifests::jobs;
 use crate::conditions;
 use crate::owners::uncontrolled_job;
 use crate::values::{Version, hash, version};
 
-const DRY_RUN_FLAG: &str = "--dry-run";
 const FIRST_WITH_DRY_RUN: Version = (0, 5);
 const OLD_IMAGE: &str =
     "the check of bootstrap.fromNewest needs version 0.5 in image and jobs.image";

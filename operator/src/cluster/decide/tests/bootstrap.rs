@@ -111,6 +111,25 @@ fn removed_setting_starts_nothing() {
 }
 
 #[test]
+fn outdated_backup_starts_only_by_a_choice() {
+    for accepts in [true, false] {
+        let mut world = World::new(1);
+        world.restore_outdated();
+        assert!((0..100).all(|_| matches!(turn(&mut world), Plan::Wait(_))));
+        assert_eq!(reason(&world), "BootstrapInDoubt");
+        world.requests.accepts = accepts;
+        world.requests.from_newest = (!accepts).then(String::new);
+        assert_eq!(steps(&mut world).contains("delete the PVC"), !accepts);
+        assert_eq!((world.serving(), world.starts.attempts.len()), (3, usize::from(!accepts)));
+    }
+}
+
+#[test]
+fn random_choices_discard_only_an_unused_backup() {
+    run_seeds(2, World::disturb_choice);
+}
+
+#[test]
 fn random_losses_bootstrap_once_by_a_job() {
     run_seeds(2, World::disturb_start);
 }

@@ -4,6 +4,7 @@ mod bootstrap;
 mod cache;
 mod cluster;
 mod faults;
+mod gate;
 mod growth;
 mod kubernetes;
 mod restore;
@@ -48,6 +49,8 @@ pub(crate) struct Requests {
     pub(crate) from_newest: Option<String>,
     /// The ID in the annotation `start-from`.
     pub(crate) choice: Option<String>,
+    /// Whether the cluster has the annotation `accept-bootstrap`.
+    pub(crate) accepts: bool,
 }
 
 /// The content of a disk.

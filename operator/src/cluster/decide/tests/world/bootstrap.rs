@@ -34,6 +34,8 @@ pub(crate) struct Starts {
     job: Option<SimJob>,
     /// The UID of the PVC that a Job has filled.
     filled: Option<u64>,
+    /// The UID of the PVC that a Job of `fromBackup` has filled with an outdated backup.
+    pub(super) outdated: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -213,7 +215,7 @@ impl World {
     }
 
     /// Deletes the PVC between two reconciles. During a reconcile, the members would get an empty PVC, and no seed.
-    fn delete_first_claim(&mut self) {
+    pub(super) fn delete_first_claim(&mut self) {
         self.claims.clear();
         self.members.clear();
         self.version += 1;
@@ -221,7 +223,12 @@ impl World {
 
     pub(super) fn heal_start(&mut self) {
         self.starts.problem = None;
-        if self.starts.reported.is_some() {
+        if self.starts.outdated.is_some() && self.requests.from_newest.is_none() {
+            self.requests.accepts = true;
+        }
+        if self.starts.reported.is_some()
+            || self.starts.outdated.is_some() && self.claims.is_empty()
+        {
             self.requests.from_newest.get_or_insert_default();
         }
         while self.starts.job.as_ref().is_some_and(|it| matches!(it.state, AttemptState::Running)) {

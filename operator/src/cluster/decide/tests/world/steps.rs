@@ -22,6 +22,7 @@ impl World {
         self.check_outage(step, seen);
         match step {
             Step::StartRestore { snapshot } => self.start_attempt(snapshot),
+            Step::DiscardRestore { uid } => self.discard_restore(uid, seen),
             Step::RecreateSet => self.recreate_set(seen),
             Step::SetPeerScheme { .. } => unreachable!("no cluster here has TLS"),
             Step::CreateSeed => {
@@ -36,6 +37,7 @@ impl World {
                     settled_template: None,
                     is_current: false,
                 };
+                self.check_acceptance(seen);
                 self.set.get_or_insert(set);
                 self.end_attempt(seen);
             }

@@ -41,6 +41,7 @@ impl World {
             is_separation_asked: self.requests.separates,
             must_roll_first: self.frees_capacity(),
             replacement: self.replacement(),
+            gate: self.gate(),
             ..Circumstances::default()
         }
     }
@@ -92,7 +93,8 @@ impl World {
         let bootstrap = self.bootstrap();
         // The operator looks at the Job only before any restore under the same name.
         if self.inventory().running() == 0 {
-            observed.restore = bootstrap.restore(&observed, self.now);
+            observed.restore =
+                self.outdated_restore(&observed).or(bootstrap.restore(&observed, self.now));
         }
         let wanted =
             DesiredMembers { is_refused: self.is_refused(&observed), ..self.wanted.clone() };

@@ -1,0 +1,127 @@
+//! Keeps a new cluster from serving no data, or old data, beside a newer backup of its own. Pure.
+//!
+//! Applications would act on the wrong store, and their writes would then conflict with the real data. So the cluster is
+//! *withheld* until a user has chosen. The condition `Withheld` records that from one reconcile to the next.
+//!
+//! | the manifest has | evidence | the user's choices |
+//! |---|---|---|
+//! | no `bootstrap`, but a schedule | a [search](super::search) of the schedule's target | a backup, or `empty` |
+//! | `bootstrap.fromBackup` | the restore Job's warning of a newer backup | another source, or `accept-bootstrap` |
+//!
+//! Normally no member starts meanwhile. But `kubectl apply` creates one object after the other, so the operator may see a
+//! schedule only after it has let the first member form a cluster. The members then run, but get no client Service.
+//!
+//! # Why this is safe
+//!
+//! [`Step::DiscardRestore`] deletes a PVC, but never the only copy of a write. The cluster is new, so no member has run
+//! on that PVC. The restore Job has succeeded, and it refuses a PVC with data, so the PVC has only a copy of a backup.
+//! And the user has named another source. The next Job starts only once the PVC and the former Job are gone.
+
+use quorate_proto::jobs::{Report, WarningKind};
+
+use super::bootstrap::{choosing, inert, is_new, is_printable};
+use super::step::{Plan, Step};
+use super::wait::Wait;
+use crate::api::keys::ACCEPT_BOOTSTRAP;
+use crate::api::v1alpha1::{BootstrapPhase, ClusterStatus};
+use crate::cluster::desired::{Cluster, DesiredMembers};
+use crate::cluster::observed::{Observed, Restore};
+
+/// The type of the condition.
+pub(crate) const WITHHELD: &str = "Withheld";
+
+/// The reasons of the condition [`WITHHELD`]. Of several searches, the one with the last reason decides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Cause {
+    Searching,
+    SearchFailed,
+    BackupsFound,
+    OutdatedBackup,
+}
+
+impl Cause {
+    const ALL: [Self; 4] =
+        [Self::Searching, Self::SearchFailed, Self::BackupsFound, Self::OutdatedBackup];
+
+    pub(crate) fn reason(self) -> &'static str {
+        match self {
+            Self::Searching => "Searching",
+            Self::SearchFailed => "SearchFailed",
+            Self::BackupsFound => "BackupsFound",
+            Self::OutdatedBackup => "OutdatedBackup",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Withheld {
+    pub(crate) cause: Cause,
+    pub(crate) message: String,
+}
+
+impl Withheld {
+    /// Reads the condition that an earlier reconcile has written.
+    pub(crate) fn reported(status: &ClusterStatus) -> Option<Self> {
+        let found = status.true_condition(WITHHELD)?;
+        let cause = Cause::ALL.into_iter().find(|cause| cause.reason() == found.reason)?;
+        Some(Self { cause, message: found.message.clone() })
+    }
+
+    /// Returns the reason to wait if a Job of `bootstrap.fromBackup` has passed over a newer backup of this cluster.
+    pub(crate) fn after_restore(cluster: &Cluster, report: &Report) -> Option<Self> {
+        let Cluster { name, namespace, uid, .. } = cluster;
+        let mut warnings = report.warnings.iter().filter(|_| !report.findings.may_be_unrelated);
+        let warning = warnings.find(|warning| warning.kind == WarningKind::NewerBackup)?;
+        let mut message = format!(
+            "bootstrap.fromBackup names old data, because {}; to start from the newest backup, replace fromBackup by \
+             fromNewest",
+            inert(&warning.message)
+        );
+        if let Some(id) = warning.snapshot.as_deref().filter(|id| is_printable(id)) {
+            message += &format!(", or run `{}`", choosing(cluster, id));
+        }
+        message += &format!(
+            "; to start from the old data, run `kubectl -n {namespace} annotate qc {name} --overwrite \
+             {ACCEPT_BOOTSTRAP}={uid}`"
+        );
+        Some(Self { cause: Cause::OutdatedBackup, message })
+    }
+
+    pub(crate) fn wait(&self) -> Wait {
+        let phase = match self.cause {
+            Cause::Searching => BootstrapPhase::Running,
+            Cause::SearchFailed => BootstrapPhase::Failed,
+            Cause::BackupsFound | Cause::OutdatedBackup => BootstrapPhase::InDoubt,
+        };
+        Wait::Bootstrapping { phase, message: self.message.clone() }
+    }
+}
+
+/// The default lets a cluster start and serve.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Gate {
+    pub(crate) withheld: Option<Withheld>,
+    /// Whether a user has replaced an outdated `fromBackup`, by `fromNewest` or by the annotation `start-from`.
+    pub(crate) has_other_source: bool,
+}
+
+impl Gate {
+    /// Adjusts the plan for the members. A cluster that has a seed goes on forming, because only a restore under the
+    /// same name can then replace its data, and that restore needs a cluster ID.
+    pub(crate) fn amend(&self, plan: Plan, desired: &DesiredMembers, observed: &Observed) -> Plan {
+        let Some(withheld) = &self.withheld else { return plan };
+        let is_filled = is_new(observed) && observed.restore == Some(Restore::Done);
+        let is_outdated = withheld.cause == Cause::OutdatedBackup && is_filled;
+        match plan {
+            Plan::Do(Step::CreateSet { .. }) if is_outdated => match observed.claims.get(&0) {
+                Some(claim) if self.has_other_source => {
+                    Plan::Do(Step::DiscardRestore { uid: claim.uid.clone() })
+                }
+                _ => Plan::Wait(withheld.wait()),
+            },
+            Plan::Do(Step::CreateSeed) => Plan::Wait(withheld.wait()),
+            Plan::Settled if !desired.hibernated => Plan::Wait(withheld.wait()),
+            plan => plan,
+        }
+    }
+}
