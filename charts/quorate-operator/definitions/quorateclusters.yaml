@@ -74,7 +74,9 @@ spec:
                 description: Source of the keys of a new cluster. Empty for a cluster without keys.
                 properties:
                   fromBackup:
-                    description: Restores a backup into the new cluster.
+                    description: >-
+                      Restores a backup into the new cluster. If the target has a newer backup of
+                      this cluster, it waits for a choice.
                     properties:
                       archive:
                         description: A moment in the archive of a continuous backup.
@@ -4408,7 +4410,7 @@ spec:
                 type: string
               conditions:
                 default: []
-                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`, `OutOfMemory`, `SlowDisk`, `SmallStorage` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`."
+                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`, `OutOfMemory`, `SlowDisk`, `SmallStorage` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`. A new cluster is `Withheld` while its backups may have newer data."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -4628,6 +4630,12 @@ spec:
               restore:
                 description: The progress of the annotation `quorate.io/restore`.
                 properties:
+                  deadline:
+                    description: >-
+                      The time at which the request fails, if the backup that it names is still
+                      missing or incomplete.
+                    format: date-time
+                    type: string
                   message:
                     description: The current work, or the cause of a failure.
                     type: string
