@@ -196,7 +196,7 @@ def return_by_plugin(reader: Reader) -> None:
     lose_release(reader)
     values = reader.directory / "values.yaml"
     with_from_newest = values.read_text()
-    values.write_text(adapted(with_from_newest, {"bootstrap: {fromNewest: true}": ""}))
+    values.write_text(with_from_newest + "bootstrap: {fromNewest: false}\n")
     reader.run_block("--take-ownership")
     expect("white")
 

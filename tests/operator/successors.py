@@ -18,6 +18,7 @@ from kube import (
     kubectl,
     pods,
     ready,
+    reported,
     until,
 )
 from plugin import quorate, show
@@ -88,7 +89,7 @@ def has_metric(metric: str, name: str, value: int) -> bool:
 
 class SuccessorScenarios:
     def empty_successor(self: Any) -> None:
-        """GitOps creates a lost cluster again, empty. Retention spares the backups of the lost one, and the status says so."""
+        """A user starts a lost cluster again, empty. Retention spares the backups of the lost one, and the status says so."""
         name = "heir"
         with contextlib.ExitStack() as undo:
             undo.callback(lose, name)
@@ -101,6 +102,8 @@ class SuccessorScenarios:
             lose(name)
 
             apply(cluster(name, 1))
+            reported(name, "BootstrapInDoubt")
+            annotate(name, "start-from", f"{get('qc', name)['metadata']['uid']}/empty")
             ready(name)
             for backup in ("heir-empty-1", "heir-empty-2", "heir-empty-3"):
                 save_by_schedule(name, backup)
@@ -114,12 +117,12 @@ class SuccessorScenarios:
                 check(color_of("heir-proof") == "red", "the oldest backup of the lost cluster lacks its key")
 
     def old_bootstrap(self: Any) -> None:
-        """A `bootstrap` stays in Git. After the next loss, a condition and a metric name the newer archive."""
+        """A restore to a revision stays in Git. After the next loss, a condition and a metric name the newer archive."""
         check(self.s3, "this scenario needs --s3")
         name = "dated"
         target = self.target(name)
         with archived_cluster(name, target):
-            bootstrap = {"fromBackup": {"archive": {"name": put_archived(name, "red"), "target": target}}}
+            bootstrap = {"fromBackup": {"archive": {"name": put_archived(name, "red"), "target": target, "toRevision": keys(name)[1]}}}
         with archived_cluster(name, target, bootstrap=bootstrap):
             check("NewerBackup" not in conditions(name), f"the first restore has {conditions(name)}")
             newer = put_archived(name, "green")

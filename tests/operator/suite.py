@@ -96,6 +96,7 @@ from rollback import RollbackScenarios  # noqa: E402
 from routine import RoutineScenarios  # noqa: E402
 from security import SecurityScenarios, refused  # noqa: E402
 from slow_disks import SlowDiskScenarios  # noqa: E402
+from starts import StartScenarios  # noqa: E402
 from status import StatusScenarios  # noqa: E402
 from successors import SuccessorScenarios  # noqa: E402
 from takeover import TakeoverScenarios  # noqa: E402
@@ -115,7 +116,7 @@ class Suite(
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
     ManualScenarios, RollbackScenarios, TakeoverScenarios, AccidentScenarios, AlertScenarios, HistoryScenarios,
     UpgradeScenarios,
-    ClosedScenarios,
+    ClosedScenarios, StartScenarios,
     LostJobScenarios, AdviceScenarios, RoutineScenarios, UserSecretScenarios, JobScenarios,
 ):
     def __init__(self, args):
@@ -777,6 +778,7 @@ GROUPS = [
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
     ["empty_successor", "old_bootstrap", "resume_successor", "restore_unplaced", "plugin_laptop", "plugin_undo"],
     ["standby", "replaced_disks"],
+    ["no_bootstrap", "other_namespace", "move_and_clone", "chart_returns", "outdated_backup", "awaited_backup"],
     ["unenforced_users", "staged_user", "export_consent", "export_renewal"],
     ["lost_objects", "quiet_scaling", "small_volume", "fresh_forecast"],
     ["compact_when_full"],
@@ -808,6 +810,7 @@ GROUPS = [
 ]
 SCENARIOS = [name for group in GROUPS for name in group]
 NEED_LAB = [
+    "other_namespace", "move_and_clone",
     "memory_limit", "old_bootstrap", "resume_successor", "standby", "replaced_disks",
     "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "plugin_undo",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",

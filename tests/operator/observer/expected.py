@@ -147,8 +147,10 @@ EXPECTED: dict[str, Expected] = {
     "orphans": {"orphan": ADOPTION | CRASH | {"CertificateProblem"}},
     "replaced_disks": {"replaced": ADOPTION},
     # Failing backups and restores
+    "awaited_backup": {"expectant": {"RestoreFailed"}},
+    "chart_returns": {"returning": NONE},
     "corrupt_chunk": {"flawed": SCHEDULE | {"RetentionWarns"}, "mended": NONE},
-    "empty_successor": {"heir": SCHEDULE, "heir-proof": NONE},
+    "empty_successor": {"heir": SCHEDULE | {"BootstrapInDoubt"}, "heir-proof": NONE},
     "evicted_jobs": {"chased": {"BackupFailed"}, "chased-restored": NONE},
     "evicted_restore": {"evicted": NAME_REUSED},
     "foreign_service": {"mistook": SCHEDULE | {"ApplyFailed", "BackupFailed"}, "mistook-other": NONE},
@@ -160,6 +162,11 @@ EXPECTED: dict[str, Expected] = {
     "manual": {"demo": SCHEDULE | {"BackupFailed"}, "restored": {"NewerBackup"}},
     "namesake": {"namesake*": {"BackupFailed"}},
     "new_credentials": {"rekeyed": SCHEDULE},
+    "move_and_clone": {"mover": NONE},
+    # The schedule outlives its cluster.
+    "no_bootstrap": {"unasked": SCHEDULE | {"BootstrapInDoubt"}},
+    "other_namespace": {"namesake": {"BootstrapInDoubt"}},
+    "outdated_backup": {"stale": SCHEDULE | {"BootstrapInDoubt"}, "stale-clone": NONE},
     "old_bootstrap": {"dated": {"NewerBackup"}},
     "plugin": {"daily": SCHEDULE},
     "plugin_loss": {"gone": NONE, "quorate-list*": NONE},
