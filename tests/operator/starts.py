@@ -247,7 +247,7 @@ class StartScenarios:
     def other_namespace(self: Any) -> None:
         """The same values in another namespace start empty beside a living original, and wait beside a lost one."""
         check(self.s3, "this scenario needs --s3")
-        name, site = "namesake", f"{NAMESPACE}-namesake"
+        name, site = "homonym", f"{NAMESPACE}-homonym"
         values = values_of(self.target(name))
         with contextlib.ExitStack() as undo:
             undo.callback(uninstall, name)

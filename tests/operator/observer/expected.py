@@ -165,7 +165,7 @@ EXPECTED: dict[str, Expected] = {
     "move_and_clone": {"mover": NONE},
     # The schedule outlives its cluster.
     "no_bootstrap": {"unasked": SCHEDULE | {"BootstrapInDoubt"}},
-    "other_namespace": {"namesake": {"BootstrapInDoubt"}},
+    "other_namespace": {"homonym": {"BootstrapInDoubt"}},
     "outdated_backup": {"stale": SCHEDULE | {"BootstrapInDoubt"}, "stale-clone": NONE},
     "old_bootstrap": {"dated": {"NewerBackup"}},
     "plugin": {"daily": SCHEDULE},
