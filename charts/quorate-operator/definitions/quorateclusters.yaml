@@ -4745,12 +4745,15 @@ spec:
           rule: >-
             oldSelf.spec.tls.mode != 'Disabled' || self.spec.tls.mode == 'Disabled' ||
             self.spec.tls.allowPlaintext || has(self.spec.auth.enabled) && self.spec.auth.enabled
-            || !has(oldSelf.status) || !has(oldSelf.status.clusterID)
+            || !has(oldSelf.status) || !has(oldSelf.status.clusterID) ||
+            has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Withheld' &&
+            c.status == 'True')
         - message: "tls.mode Disabled would open the cluster to every pod, and lock out its TLS clients; first set `tls.allowPlaintext: true` with the present mode, and move the clients to plaintext"
           rule: >-
             oldSelf.spec.tls.mode == 'Disabled' || self.spec.tls.mode != 'Disabled' ||
             oldSelf.spec.tls.allowPlaintext || !has(oldSelf.status) ||
-            !has(oldSelf.status.clusterID) || has(oldSelf.status.security) &&
+            !has(oldSelf.status.clusterID) || has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c,
+            c.type == 'Withheld' && c.status == 'True') || has(oldSelf.status.security) &&
             has(oldSelf.status.security.keepsPlaintext) && oldSelf.status.security.keepsPlaintext
         - message: "auth.enabled is true, and this change omits it; with Helm, pass your values file; to turn users off, write `auth.enabled: false`"
           rule: "!has(oldSelf.spec.auth.enabled) || !oldSelf.spec.auth.enabled || has(self.spec.auth.enabled)"

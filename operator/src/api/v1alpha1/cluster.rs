@@ -47,14 +47,17 @@ kind!(QuorateCluster, GeneratedCluster, ClusterSpec, ClusterStatus);
         c.type == 'Ready' && (c.reason == 'RestoreFailed' || c.reason == 'WaitingForBackup'))")
         .message("bootstrap.fromBackup.archive can change only while the cluster reports RestoreFailed or WaitingForBackup; to go back in time, run `kubectl quorate restore`"),
     // Helm, `kubectl replace` and server-side apply turn a forgotten value into its default. The next three rules keep that
-    // from locking clients out, or from opening a cluster. A cluster without an ID has no clients yet. `auth.enabled` has
-    // no default and excludes `allowPlaintext`, so it may close a cluster at once, as the remedy for `AccessDenied` does.
+    // from locking clients out, or from opening a cluster. A cluster has no clients yet while it has no ID or is
+    // `Withheld`. `auth.enabled` has no default and excludes `allowPlaintext`, so it may close a cluster at once, as the
+    // remedy for `AccessDenied` does.
     validation = Rule::new("oldSelf.spec.tls.mode != 'Disabled' || self.spec.tls.mode == 'Disabled' || \
         self.spec.tls.allowPlaintext || has(self.spec.auth.enabled) && self.spec.auth.enabled || \
-        !has(oldSelf.status) || !has(oldSelf.status.clusterID)")
+        !has(oldSelf.status) || !has(oldSelf.status.clusterID) || \
+        has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Withheld' && c.status == 'True')")
         .message("this would lock out the cluster's plaintext clients, because tls.mode is not Disabled (the default is Operator); to keep plaintext, write `tls.mode: Disabled`; to move to TLS, set `tls.allowPlaintext: true` until the clients have moved"),
     validation = Rule::new("oldSelf.spec.tls.mode == 'Disabled' || self.spec.tls.mode != 'Disabled' || \
         oldSelf.spec.tls.allowPlaintext || !has(oldSelf.status) || !has(oldSelf.status.clusterID) || \
+        has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Withheld' && c.status == 'True') || \
         has(oldSelf.status.security) && has(oldSelf.status.security.keepsPlaintext) && oldSelf.status.security.keepsPlaintext")
         .message("tls.mode Disabled would open the cluster to every pod, and lock out its TLS clients; first set `tls.allowPlaintext: true` with the present mode, and move the clients to plaintext"),
     validation = Rule::new("!has(oldSelf.spec.auth.enabled) || !oldSelf.spec.auth.enabled || has(self.spec.auth.enabled)")
