@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import tempfile
 from typing import Any
 
 import pki
@@ -19,9 +20,11 @@ from kube import (
     pods,
     ready,
     reported,
+    run,
     uids,
     until,
 )
+from plugin import command, console, quorate, wait_healthy
 from security import AUTH, OPERATOR, TLS, ctl, helm, manifest, refused
 
 Json = dict[str, Any]
@@ -207,3 +210,31 @@ class ClosedScenarios:
             patch(name, {"tls": {"mode": "Disabled"}, "image": None})
             ready(name, 120)
             check(self.etcdctl(name, "put", "kept", "yes") == "OK", "put failed")
+
+    def plugin_defaults(self: Any) -> None:
+        """An import keeps the plaintext of its source, and warns. A restore without manifests gives a closed cluster."""
+        name = "inflow"
+        check(self.s3, "this scenario needs --s3")
+        with contextlib.ExitStack() as undo:
+            undo.callback(kubectl, "delete", "pvc", "-l", f"quorate.io/cluster={name}", "--wait=false")
+            undo.callback(kubectl, "delete", "qc", name, "--ignore-not-found")
+            with self.cluster("spring", 1), tempfile.NamedTemporaryFile("w") as file:
+                ctl("spring", "put", "kept", "yes")
+                json.dump(minimal(name), file)
+                file.flush()
+                importing = command("import", name, "-f", file.name, "--from=http://spring:2379")
+                output = run("sh", "-c", '"$@" 2>&1', "sh", *importing, timeout=300)
+            check("open to every pod" in output and f"http://{name}." in output, f"the import printed {output}")
+            check_open(self, name)
+
+            backup = self.save(name)["fromBackup"]["backupRef"]["name"]
+            s3 = get("qb", backup)["spec"]["target"]["s3"]
+            kubectl("delete", f"qb/{backup}", f"qc/{name}")
+            until(90, "the PVC is gone", lambda: not get("pvc", "", "-l", f"quorate.io/cluster={name}")["items"])
+            target = [f"--target=s3://{s3['bucket']}/{s3['prefix']}", f"--endpoint={s3['endpoint']}", f"--region={s3['region']}"]
+            quorate("restore", name, "--newest", "--yes", "--credentials-secret=s3", *target)
+            check_closed(self, name)
+            check(quorate("ctl", name, "--", "get", "kept").split() == ["kept", "yes"], "the key is gone")
+            with console(name, "--no-open") as (process, url):
+                wait_healthy(url)
+                process.kill()

@@ -457,6 +457,7 @@ class SecurityScenarios:
             self.save("old")
             for name, image in {"on-old": old_image, "on-new": {}}.items():
                 values = {"replicas": 1, "storage": {"size": "100Mi", "onDelete": "Delete"}, "image": image}
+                values["tls"] = {"mode": "Disabled"}
                 helm("install", name, f"{old}/charts/quorate", "--values", "-", text=json.dumps(values))
                 ready(name)
                 check(self.etcdctl(name, "put", "key", "value") == "OK", "plaintext does not work")

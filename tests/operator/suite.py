@@ -774,7 +774,7 @@ GROUPS = [
         "plugin", "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "quota",
         "wrong_target", "minority", "corrupt_chunk", "corrupt_store",
     ],
-    ["forgotten_values", "stay_plaintext", "adopt_plaintext", "closed_chart", "tls_before_start"],
+    ["plugin_defaults", "forgotten_values", "stay_plaintext", "adopt_plaintext", "closed_chart", "tls_before_start"],
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
     ["empty_successor", "old_bootstrap", "resume_successor", "restore_unplaced", "plugin_laptop", "plugin_undo"],
     ["standby", "replaced_disks"],
@@ -812,7 +812,7 @@ SCENARIOS = [name for group in GROUPS for name in group]
 NEED_LAB = [
     "other_namespace", "move_and_clone",
     "memory_limit", "old_bootstrap", "resume_successor", "standby", "replaced_disks",
-    "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "plugin_undo",
+    "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "plugin_undo", "plugin_defaults",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
     "corrupt_store", "cut_off", "fleet", "small_volume", "fresh_forecast", "manual", "alerts",

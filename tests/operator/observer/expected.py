@@ -54,6 +54,7 @@ EXPECTED: dict[str, Expected] = {
     "password_users": {"named": NONE},
     "pause": {"paused": NONE},
     "planned_work": {"planned": NONE},
+    "plugin_defaults": {"spring": NONE, "inflow": NONE, "quorate-list*": NONE},
     "plugin_import": {"moved": NONE},
     "plugin_undo": {"oops": NONE},
     "quiet_first_backup": {"prompt": NONE},
