@@ -67,11 +67,11 @@ pub const CLIENT_TLS_LABEL: &str = "quorate.io/client-tls";
 pub const PEER_TLS_LABEL: &str = "quorate.io/peer-tls";
 /// On a member's pod: `Optional` if clients need no certificate. Its PVC has this key as an annotation.
 pub const CLIENT_CERT_LABEL: &str = "quorate.io/client-cert";
-/// On a member's pod: `false` while the client Service leaves out the member for its slow disk or its removal, otherwise `true`.
+/// On a member's pod: `false` while the client Service leaves out the member for its slow disk, a partition or its removal, otherwise `true`.
 pub(crate) const SERVING_LABEL: &str = "quorate.io/serving";
 /// On a member's pod: the time at which its label `quorate.io/serving` became `false`.
 pub(crate) const LEFT_SERVICE_ANNOTATION: &str = "quorate.io/left-service";
-/// On a member's pod: the time at which the operator asked the member to move its clients away, before its removal.
+/// On a member's pod: the time at which the operator asked the member to move its clients away, before its removal or in a partition.
 pub(crate) const MOVE_CLIENTS: &str = "quorate.io/move-clients";
 /// On Jobs and backups: the schedule that made them.
 pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
@@ -107,6 +107,8 @@ pub(crate) const COPY: &str = "quorate.io/cluster-annotations";
 /// On the StatefulSet: the last pod template that all members ran. During a rolling update, the operator puts this
 /// template back between restarts, so that a pod that is deleted by accident does not get untested settings.
 pub const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
+/// On the StatefulSet: the pod template as the operator has last written it. The operator puts it back after an edit.
+pub(crate) const WRITTEN_TEMPLATE: &str = "quorate.io/written-template";
 /// On the StatefulSet: the PVC size, owner and `commonMetadata` for which the operator recreated it. Without this record,
 /// a webhook that rounds the size would make the operator recreate the StatefulSet again and again.
 pub(crate) const PURPOSE: &str = "quorate.io/recreated-for";

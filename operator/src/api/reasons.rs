@@ -25,6 +25,7 @@ pub(crate) const QUORUM_LOST: &str = "QuorumLost";
 pub(crate) const RECONCILE_FAILED: &str = "ReconcileFailed";
 pub(crate) const RESTORE_FAILED: &str = "RestoreFailed";
 pub(crate) const SPEC_REFUSED: &str = "SpecRefused";
+pub(crate) const TEMPLATE_EDITED: &str = "TemplateEdited";
 pub(crate) const UNKNOWN_LEARNER: &str = "UnknownLearner";
 pub(crate) const WAITING_FOR_BACKUP: &str = "WaitingForBackup";
 pub(crate) const WAITING_FOR_PEERS: &str = "WaitingForPeers";

@@ -13,6 +13,7 @@ use kube::ResourceExt as _;
 use kube::api::ObjectMeta;
 use quorate_proto::member_exit::OWN_WRITES_PHRASE;
 
+use super::apply::edits::rules::Edits;
 use super::decide::evidence;
 use super::decide::rollback::Mark;
 use super::desired::{CONTAINER, Ports};
@@ -49,6 +50,8 @@ pub(crate) struct Children {
     pub(crate) lost_nodes: BTreeMap<String, LostNode>,
     /// The reason why a member's pod or the restore Job does not start.
     pub(crate) obstacle: Option<String>,
+    /// The edits of the StatefulSet's pod template by others.
+    pub(crate) edits: Edits,
 }
 
 /// A lost node. The operator records the loss on the PVC, which outlives the Node, the pod and the operator process.
@@ -282,6 +285,14 @@ impl Children {
         } else {
             UnboundClaims::None
         }
+    }
+
+    /// Returns whether no PVC with this StorageClass has a volume, so that the name may be mistyped.
+    ///
+    /// Only a bound PVC is evidence. Static volumes need no StorageClass object, and an existing class may provision nothing.
+    pub(crate) fn is_class_untried(&self, class: Option<&String>) -> bool {
+        let proves = |claim: &PersistentVolumeClaim| !is_unbound(claim) && class_of(claim) == class;
+        class.is_some() && !self.claims.iter().any(proves)
     }
 
     /// Returns the template from which Kubernetes creates the next PVC.

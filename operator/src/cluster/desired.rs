@@ -16,6 +16,8 @@ use crate::values::hash;
 
 /// Name of the server's container. Service meshes add containers of their own.
 pub(crate) const CONTAINER: &str = "quorate";
+/// The annotation that `kubectl rollout restart` sets on a pod template.
+pub(crate) const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 
 /// The desired state of a cluster, which validation derives from the spec and the annotations.
 #[derive(Clone, Debug)]

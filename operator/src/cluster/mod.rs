@@ -4,7 +4,7 @@
 //!
 //! | phase | does | writes |
 //! |---|---|---|
-//! | `prepare` | turns the stored object into the desired state | defaults and adoptions |
+//! | `prepare` | turns the stored object into the desired state | defaults, adoptions, and the pod template after an edit |
 //! | `observe` | reads the cluster's objects, and asks its members | nothing |
 //! | `secure` | renews certificates, and chooses the TLS ports of the next pod | Secrets; users after the step |
 //! | `apply` | keeps the objects that cannot affect the quorum | Services, labels and the like |
@@ -116,6 +116,7 @@ async fn run_phases(
     else {
         return Ok(Outcome { next: Next::Step(AFTER_STEP), has_served: false });
     };
+    Box::pin(apply::edits::put_back(context, &mut subject, Timestamp::now())).await;
     let mut security = Security::load(pass, &subject, secrets).await?;
 
     // Observe: ask the members, with the certificates that the Secrets have now.

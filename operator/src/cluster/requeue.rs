@@ -8,6 +8,7 @@ use super::decide::step::Plan;
 use super::idle::{self, Idle};
 use super::secure::Security;
 use super::state::{Observation, Subject};
+use crate::api::reasons;
 use crate::api::v1alpha1::ClusterStatus;
 use crate::cache::Pass;
 use crate::member_client::Members;
@@ -50,7 +51,9 @@ impl Requeue<'_> {
         }
         let next = self.after_step.take().unwrap_or_else(|| self.without_step());
         let Next::Poll(pause) = next else { return next };
-        if security.is_busy || security.must_sync_again || self.is_restoring() {
+        // The clients of a cut-off member are moved a few seconds after its pod has left the Service.
+        let is_due_soon = self.is_restoring() || !seen.slow_disks.cut_off.is_empty();
+        if security.is_busy || security.must_sync_again || is_due_soon {
             return Next::Poll(pause.min(WHILE_WAITING));
         }
         let idle =
@@ -88,6 +91,8 @@ impl Requeue<'_> {
     fn is_settled(&self) -> bool {
         let is_asleep =
             self.subject.cluster.desired.hibernated && self.choice.plan == Plan::Settled;
-        self.status.is("Ready") || is_asleep && !self.status.is("Degraded")
+        // This condition ends with time, which no monitor notices.
+        let is_expiring = self.status.is(reasons::TEMPLATE_EDITED);
+        (self.status.is("Ready") || is_asleep && !self.status.is("Degraded")) && !is_expiring
     }
 }

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Node, NodeSelectorRequirement, Taint, Toleration};
 
+use super::decide::replacement::new_claim_remedy;
 use super::desired::Cluster;
-use super::observed::{Observed, Ordinal, quorum};
-use crate::api::keys::REPLACE_MEMBER;
+use super::observed::{Id, Observed, Ordinal, quorum};
 use crate::api::v1alpha1::Scheduling;
 use crate::conditions::Finding;
 
@@ -40,14 +40,27 @@ impl Nodes {
     }
 
     /// Returns the condition `Colocated`, or `None` if the members are spread as far as the nodes allow.
-    pub(crate) fn colocation(&self, cluster: &Cluster, observed: &Observed) -> Option<Finding> {
+    pub(crate) fn colocation(
+        &self,
+        cluster: &Cluster,
+        observed: &Observed,
+        is_class_untried: bool,
+    ) -> Option<Finding> {
         let zone = |name: &String| self.0.get(name)?.labels.get(ZONE).cloned();
         let in_zone = || self.crowding(cluster, observed, zone, "zone");
         let on_node = self.crowding(cluster, observed, |name| Some(name.clone()), "node");
-        let on_node = on_node.map(|message| Finding::yes("MajorityOnOneNode", message));
-        on_node.or_else(|| Some(Finding::yes("MajorityInOneZone", in_zone()?)))
+        let on_node = on_node.map(|crowd| ("MajorityOnOneNode", crowd));
+        let (reason, (fact, movable)) =
+            on_node.or_else(|| Some(("MajorityInOneZone", in_zone()?)))?;
+        let remedy = new_claim_remedy(cluster, &movable.to_string(), is_class_untried);
+        let message = format!(
+            "{fact}; to give one of them a new PVC, which the scheduler places anew, {remedy}"
+        );
+        Some(Finding::yes(reason, message))
     }
 
+    /// Describes a majority in one place, and returns one of its members.
+    ///
     /// `place_of` returns the zone or the name of a node, and `kind` says which of the two.
     fn crowding(
         &self,
@@ -55,7 +68,7 @@ impl Nodes {
         observed: &Observed,
         place_of: impl Fn(&String) -> Option<String>,
         kind: &str,
-    ) -> Option<String> {
+    ) -> Option<(String, Id)> {
         let mut occupied: BTreeMap<String, Vec<Ordinal>> = BTreeMap::new();
         for (ordinal, pod) in &observed.pods {
             occupied.entry(place_of(pod.node.as_ref()?)?).or_default().push(*ordinal);
@@ -68,15 +81,14 @@ impl Nodes {
         let places: BTreeSet<String> =
             usable.filter_map(|(name, _)| place_of(name)).chain(occupied.keys().cloned()).collect();
         let movable = observed.member(*crowd.last()?)?.id;
-        let Cluster { name, namespace, .. } = cluster;
         (places.len() * dispensable >= members).then(|| {
-            format!(
+            let fact = format!(
                 "{} of {members} members share the {kind} {place}, so its loss stops the cluster, although they could \
-                 run in {} {kind}s; to give one of them a new PVC, which the scheduler places anew, run `kubectl -n \
-                 {namespace} annotate qc {name} --overwrite {REPLACE_MEMBER}={movable}`",
+                 run in {} {kind}s",
                 crowd.len(),
                 places.len()
-            )
+            );
+            (fact, movable)
         })
     }
 }
@@ -158,7 +170,7 @@ mod tests {
             .for_each(|(pod, node)| pod.node = Some(node.to_owned()));
         let mut object = object();
         object.spec.pods.scheduling = serde_json::from_value(scheduling).unwrap();
-        Some(nodes.colocation(&validate(&object, Limits::default()), &observed)?.reason)
+        Some(nodes.colocation(&validate(&object, Limits::default()), &observed, false)?.reason)
     }
 
     #[test]

@@ -49,6 +49,7 @@ const MAY_PASS: &[&str] = &[
     reasons::PROTECTING_QUORUM,
     reasons::QUORUM_LOST,
     reasons::RECONCILE_FAILED,
+    reasons::TEMPLATE_EDITED,
     reasons::WAITING_FOR_PEERS,
 ];
 /// A container that has restarted this often without getting ready will not get ready.

@@ -39,7 +39,9 @@ const WITHOUT_IO: &[&[&str]] = &[
     &["backup/cron", "backup/legacy", "backup/names", "backup/outcome"],
     &[
         "cluster/apply/departures",
+        "cluster/apply/edits/rules",
         "cluster/apply/forecast/rules",
+        "cluster/apply/partitions",
         "cluster/apply/slow_disks",
         "cluster/children",
         "cluster/compression",

@@ -1,5 +1,7 @@
 //! The status of a `QuorateCluster`. The comments here become the field descriptions that `kubectl explain` shows.
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -50,9 +52,15 @@ pub struct ClusterStatus {
     /// The state of TLS and auth.
     pub(crate) security: SecurityStatus,
     /// `Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`,
-    /// `OutOfMemory`, `SlowDisk`, `SmallStorage` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone.
+    /// `OutOfMemory`, `SlowDisk`, `SmallStorage`, `Stalled` and `TemplateEdited` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone.
     /// `bootstrap.fromNewest` adds `Recoverable`. A new cluster is `Withheld` while its backups may have newer data.
     pub(crate) conditions: Vec<Condition>,
+    /// The requests in the cluster's annotations. A script can wait for its request to appear in `completed`.
+    #[serde(skip_serializing_if = "RequestsStatus::is_empty")]
+    pub(crate) requests: RequestsStatus,
+    /// The record by which the operator finds edits of the StatefulSet's pod template.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) template: Option<TemplateStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) restore: Option<RestoreStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -133,4 +141,43 @@ pub struct Operation {
     /// The reason why the last attempt failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(default)]
+pub(crate) struct RequestsStatus {
+    /// The values of the requests that wait or run, by the annotation's name without `quorate.io/`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) pending: BTreeMap<String, String>,
+    /// The values of the latest requests after which the cluster has become ready, by the same names.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) completed: BTreeMap<String, String>,
+}
+
+impl RequestsStatus {
+    fn is_empty(&self) -> bool {
+        self.pending.is_empty() && self.completed.is_empty()
+    }
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+pub(crate) struct TemplateStatus {
+    /// Hash of the template that the operator has last written.
+    pub(crate) sent: String,
+    /// Hash of the template that the API server has returned for it, with defaults and the changes of webhooks.
+    pub(crate) returned: String,
+    /// The edits that the operator has undone. They are forgotten five minutes after the last one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) edits: Option<TemplateEdits>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct TemplateEdits {
+    /// The edited fields.
+    pub(crate) fields: Vec<String>,
+    /// How often an edit of these fields has returned.
+    pub(crate) returns: i32,
+    /// The time of the last undo.
+    pub(crate) undone_at: Time,
 }

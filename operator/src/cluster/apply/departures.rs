@@ -27,10 +27,12 @@ use crate::cluster::observed::{Member, Observed, Ordinal};
 const MOVE_S: i64 = 5;
 
 /// Returns the pods that leave the Service: the pods of removed members, and the pod of the next one.
+///
+/// `removal` is the member whose removal is the planner's next step. So a member that has to wait keeps serving.
 pub(crate) fn departing(
     cluster: &Cluster,
     observed: &Observed,
-    is_class_outdated: bool,
+    removal: Option<Ordinal>,
 ) -> BTreeSet<Ordinal> {
     if !observed.has_quorum || cluster.spec.hold().is_some() {
         return BTreeSet::new();
@@ -42,21 +44,13 @@ pub(crate) fn departing(
     };
     let others_serve = observed.voters().count() > 1 && observed.voters().all(serves);
 
-    // The planner replaces a member before it scales down, unless the new PVC would get an outdated class.
-    let replaced = observed.voters().find(|member| Some(member.id) == desired.replace_member);
-    let last = observed.voters().filter_map(|member| member.ordinal).max();
-    let next = replaced
-        .filter(|_| !is_class_outdated)
-        .and_then(|member| member.ordinal)
-        .or(last.filter(|last| *last >= desired.replicas));
-
     let is_removed = |ordinal: &Ordinal| {
         let former = observed.claims.get(ordinal).and_then(|claim| claim.member);
         let is_replaced = former.is_some() && former == desired.replace_member;
         observed.member(*ordinal).is_none() && (*ordinal >= desired.replicas || is_replaced)
     };
     let removed = observed.pods.keys().copied().filter(is_removed);
-    removed.chain(next.filter(|_| others_serve)).collect()
+    removed.chain(removal.filter(|_| others_serve)).collect()
 }
 
 /// The state of the clients of a member that the operator is about to remove.
@@ -73,7 +67,7 @@ pub(crate) enum Clients {
 
 impl Clients {
     pub(crate) fn of(pod: &Pod, drain_s: i64, now: Timestamp) -> Self {
-        let time = |key: &str| pod.annotations().get(key)?.parse::<Timestamp>().ok();
+        let time = |key: &str| noted_time(pod, key);
         let age_s = |time: Timestamp| now.duration_since(time).as_secs().abs();
         // The repair of a member that serves nothing must not wait.
         let Some(left) = time(LEFT_SERVICE_ANNOTATION).filter(|_| is_ready(pod)) else {
@@ -89,8 +83,12 @@ impl Clients {
     }
 }
 
+pub(super) fn noted_time(pod: &Pod, key: &str) -> Option<Timestamp> {
+    pod.annotations().get(key)?.parse().ok()
+}
+
 /// Returns whether a member gets the request. The pods of releases before 0.8 do not.
-fn can_move_clients(pod: &Pod) -> bool {
+pub(super) fn can_move_clients(pod: &Pod) -> bool {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let sources =
         volumes.filter_map(|volume| volume.projected.as_ref()?.sources.as_ref()).flatten();
@@ -134,16 +132,13 @@ mod tests {
     }
 
     #[test]
-    fn replaced_member_departs_alone() {
+    fn member_departs_only_in_its_turn_and_while_all_others_serve() {
         let mut cluster = validate(&object(), Limits::default());
         cluster.desired.replace_member = Some(Id(1));
         let mut observed = outdated();
-        for replicas in [3, 2] {
-            cluster.desired.replicas = replicas;
-            assert_eq!(departing(&cluster, &observed, false), [1].into());
-        }
-        assert_eq!(departing(&cluster, &observed, true), [2].into(), "the replacement waits");
+        assert_eq!(departing(&cluster, &observed, Some(1)), [1].into());
+        assert_eq!(departing(&cluster, &observed, None), [].into());
         observed.pods.get_mut(&0).unwrap().is_ready = false;
-        assert_eq!(departing(&cluster, &observed, false), [].into());
+        assert_eq!(departing(&cluster, &observed, Some(1)), [].into());
     }
 }

@@ -5,14 +5,17 @@
 //! | `objects` | the Services and other small objects, and the labels and annotations of pods and PVCs |
 //! | `sizes` | the requests of the PVCs |
 //! | `relabel` | `spec.commonMetadata` on existing objects, and the `secretMetadata` of users |
-//! | `slow_disks`, `departures` | the choice of pods in the client Service |
+//! | `slow_disks`, `departures`, `partitions` | the choice of pods in the client Service |
 //! | `forecast` | the Job that tries `bootstrap.fromNewest` while the cluster lives |
 //! | `search` | the Jobs that look for backups before a cluster starts empty |
+//! | `edits` | the StatefulSet's pod template; this runs right after `prepare` |
 //! | `recreate` | nothing in this phase: a dry run tells `decide` whether the StatefulSet can be recreated |
 
 pub(super) mod departures;
+pub(super) mod edits;
 pub(super) mod forecast;
 pub(super) mod objects;
+mod partitions;
 pub(super) mod recreate;
 mod relabel;
 mod search;

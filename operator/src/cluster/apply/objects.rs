@@ -12,11 +12,13 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::{Value, json};
 use tracing::instrument;
 
+use super::partitions::is_move_due;
 use super::slow_disks::SlowDisks;
 use crate::api::keys::{
     ADOPTED_FROM, CLUSTER_UID_LABEL, COMPRESSED_ANNOTATION, FORMER_CLUSTER,
-    LEFT_SERVICE_ANNOTATION, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, NAMESPACE_ANNOTATION,
-    ROLLED_BACK_ANNOTATION, SERVING_LABEL, SWITCHES_ANNOTATION, TAG_ANNOTATION, VOLUME_FAILURE,
+    LEFT_SERVICE_ANNOTATION, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, MOVE_CLIENTS,
+    NAMESPACE_ANNOTATION, ROLLED_BACK_ANNOTATION, SERVING_LABEL, SWITCHES_ANNOTATION,
+    TAG_ANNOTATION, VOLUME_FAILURE,
 };
 use crate::api::v1alpha1::{ConfigSwitches, OnDelete, TlsMode};
 use crate::cluster::children::{Children, LostNode, ordinal_of};
@@ -62,6 +64,7 @@ pub(crate) async fn apply(
     let applied = desired.iter().map(|child| apply_child(client, cluster, child, adopts));
     failures.extend(join_all(applied).await.into_iter().filter_map(Result::err));
     failures.extend(label_pods(client, cluster, children, slow_disks).await.err());
+    failures.extend(disconnect_cut_off(client, cluster, children, slow_disks).await.err());
     for claim in &children.claims {
         if let Some(patch) = claim_patch(cluster, claim, children, seen) {
             let gains_owner = patch["metadata"]["ownerReferences"][0].is_object();
@@ -105,6 +108,41 @@ async fn label_pods(
         }
     }
     Ok(())
+}
+
+/// Asks the members that a [partition](super::partitions) has cut off to move their clients.
+async fn disconnect_cut_off(
+    client: &Client,
+    cluster: &Cluster,
+    children: &Children,
+    slow_disks: &SlowDisks,
+) -> Result<(), String> {
+    let is_due = |pod: &&Pod| {
+        ordinal_of(&pod.name_any()).is_some_and(|ordinal| slow_disks.cut_off.contains(&ordinal))
+            && is_move_due(pod, cluster.spec.service.drain_s(), Timestamp::now())
+    };
+    for pod in children.pods.iter().filter(is_due) {
+        let name = pod.name_any();
+        match ask_to_move_clients(client, cluster, pod).await {
+            Ok(()) => tracing::info!(pod = name, "a cut-off member was asked to move its clients"),
+            // The pod is gone or has another UID, so its clients have left.
+            Err(kube::Error::Api(status)) if [404, 409, 422].contains(&status.code) => {}
+            Err(error) => return Err(format!("Pod {name}: {}", reason(&error))),
+        }
+    }
+    Ok(())
+}
+
+/// Changes the annotation that the kubelet shows to the member as a file.
+pub(crate) async fn ask_to_move_clients(
+    client: &Client,
+    cluster: &Cluster,
+    pod: &Pod,
+) -> kube::Result<()> {
+    let pods: Api<Pod> = Api::namespaced(client.clone(), &cluster.namespace);
+    let metadata = json!({"uid": pod.uid(), "annotations": {MOVE_CLIENTS: Timestamp::now()}});
+    let patch = Patch::Merge(json!({"metadata": metadata}));
+    pods.patch(&pod.name_any(), &PatchParams::default(), &patch).await.map(drop)
 }
 
 /// Applies an object, or deletes it if the manifest has neither `spec` nor `data`. With `adopts`, an object that an

@@ -9,8 +9,9 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 
-use crate::api::keys::{CLUSTER_UID_LABEL, MEMBER_ANNOTATION, REPLACE_MEMBER, REQUESTED_BYTES};
+use crate::api::keys::{CLUSTER_UID_LABEL, MEMBER_ANNOTATION, REQUESTED_BYTES};
 use crate::cluster::children::{Children, capacity_bytes, requested_bytes};
+use crate::cluster::decide::replacement::new_claim_remedy;
 use crate::cluster::desired::Cluster;
 use crate::objects::reason;
 use crate::values::quantity;
@@ -36,8 +37,13 @@ impl Change {
         (is_own && is_unmet && is_corrected).then_some(Self::Lower { from_bytes: requested })
     }
 
-    fn refusal(self, cluster: &Cluster, claim: &PersistentVolumeClaim, reason: &str) -> String {
-        let Cluster { name, namespace, .. } = cluster;
+    fn refusal(
+        self,
+        cluster: &Cluster,
+        children: &Children,
+        claim: &PersistentVolumeClaim,
+        reason: &str,
+    ) -> String {
         let problem = match self {
             Self::Raise => "is below storage.size and was not expanded".to_owned(),
             Self::Lower { from_bytes } => {
@@ -50,9 +56,10 @@ impl Change {
             format!("since Kubernetes 1.32, a storage.size above {} is accepted; ", quantity(bytes))
         });
         let member = claim.annotations().get(MEMBER_ANNOTATION).map_or("ID", String::as_str);
+        let class = cluster.spec.storage.storage_class_name.as_ref();
+        let remedy = new_claim_remedy(cluster, member, children.is_class_untried(class));
         format!(
-            "{} {problem} ({reason}); {}to give its member a new PVC, run `kubectl -n {namespace} annotate qc {name} \
-             --overwrite {REPLACE_MEMBER}={member}`",
+            "{} {problem} ({reason}); {}to give its member a new PVC, {remedy}",
             claim.name_any(),
             rule.unwrap_or_default()
         )
@@ -84,7 +91,7 @@ pub(super) async fn resize(
             // The change of the PVC starts another reconcile.
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             Err(kube::Error::Api(status)) if [403, 422].contains(&status.code) => {
-                refusal.get_or_insert(change.refusal(cluster, claim, &status.message));
+                refusal.get_or_insert(change.refusal(cluster, children, claim, &status.message));
             }
             Err(error) => failures.push(format!("PVC {}: {}", claim.name_any(), reason(&error))),
         }

@@ -19,9 +19,10 @@ use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use kube::ResourceExt as _;
 
 use super::departures::departing;
+use super::partitions;
 use crate::api::keys::{RESTART, SERVING_LABEL, SETTLED_TEMPLATE};
+use crate::cluster::children::Children;
 use crate::cluster::desired::Cluster;
-use crate::cluster::manifests::successor::has_other_class;
 use crate::cluster::observed::{Member, Observed, Ordinal, quorum};
 use crate::cluster::replies::DiskRating;
 
@@ -32,8 +33,11 @@ pub(crate) struct SlowDisks {
     pub(crate) ratings: BTreeMap<Ordinal, DiskRating>,
     /// The names of the pods that leave the Service.
     out: BTreeSet<String>,
-    /// The names of the pods that leave for a [removal](super::departures), which slow disks put off, or for a rollback.
+    /// The names of the pods that leave for a [removal](super::departures), which slow disks put off, for a partition
+    /// or for a rollback.
     departing: BTreeSet<String>,
+    /// The members that a [partition](partitions) has cut off.
+    pub(crate) cut_off: BTreeSet<Ordinal>,
     /// Whether an older operator has made a pod or a template.
     lacks_label: bool,
     /// Whether the Service selects by the label.
@@ -43,21 +47,24 @@ pub(crate) struct SlowDisks {
 }
 
 impl SlowDisks {
+    /// `removal` is the member that the planner removes next at a user's request.
     pub(crate) fn new(
         cluster: &Cluster,
         observed: &Observed,
         ratings: BTreeMap<Ordinal, DiskRating>,
-        pods: &[Pod],
-        set: Option<&StatefulSet>,
+        Children { pods, set, .. }: &Children,
+        removal: Option<Ordinal>,
     ) -> Self {
         let lacks_label = !pods.iter().all(|pod| pod.labels().contains_key(SERVING_LABEL))
-            || !set.is_some_and(do_templates_serve);
+            || !set.as_ref().is_some_and(do_templates_serve);
         let leaving = if lacks_label { Vec::new() } else { leaving(cluster, observed, &ratings) };
         let out: BTreeSet<_> = leaving.into_iter().map(|at| cluster.pod_name(at)).collect();
-        let is_class_outdated = set.is_some_and(|set| has_other_class(cluster, set));
-        let departing = departing(cluster, observed, is_class_outdated)
-            .into_iter()
-            .filter(|_| !lacks_label && ratings.is_empty());
+        let removed =
+            departing(cluster, observed, removal).into_iter().filter(|_| ratings.is_empty());
+        // An unready pod is out anyway. Without the label, it returns by itself, even if the operator is down by then.
+        let cut_off = partitions::cut_off(observed);
+        let still_ready = cut_off.iter().copied().filter(|at| observed.pods[at].is_ready);
+        let departing = removed.chain(still_ready).filter(|_| !lacks_label);
         let departing: BTreeSet<_> = departing.map(|at| cluster.pod_name(at)).collect();
         let all_out = &out | &departing;
         // If an earlier pod has not returned yet, the Service would lack both that pod and the pods that leave now. So
@@ -66,7 +73,7 @@ impl SlowDisks {
         let narrows_service = !all_out.is_empty() && staying.all(|pod| serves(pod.labels()));
         let awaits_label =
             pods.iter().any(|pod| out.contains(&pod.name_any()) && serves(pod.labels()));
-        Self { ratings, out, departing, lacks_label, narrows_service, awaits_label }
+        Self { ratings, out, departing, cut_off, lacks_label, narrows_service, awaits_label }
     }
 
     /// Also takes these pods out of the Service, however few remain. They serve the data of a rolled-back disk, so a
@@ -97,7 +104,7 @@ impl SlowDisks {
         let slow: Vec<_> = self.ratings.keys().map(|at| cluster.pod_name(*at)).collect();
         let fact = format!("the disk of {} is much slower than the others", slow.join(" and "));
         let out = Vec::from_iter(self.out.iter().cloned()).join(" and ");
-        let (reason, consequence) = match self.narrows_service {
+        let (reason, consequence) = match self.narrows_service && !out.is_empty() {
             _ if slow.is_empty() => return None,
             true if self.awaits_label => (
                 "LeavingService",
@@ -168,6 +175,7 @@ mod tests {
         ratings: BTreeMap<Ordinal, DiskRating>,
         pods: Vec<Pod>,
         set: StatefulSet,
+        removal: Option<Ordinal>,
     }
 
     impl Case {
@@ -182,6 +190,7 @@ mod tests {
                 pods: serde_json::from_value((0..3).map(pod).collect()).unwrap(),
                 set: serde_json::from_value(set).unwrap(),
                 cluster,
+                removal: None,
             }
         }
 
@@ -191,9 +200,10 @@ mod tests {
 
         /// Returns whether the Service narrows, the new labels, and the reason of the condition.
         fn decide(self) -> (bool, Vec<String>, Option<&'static str>) {
-            let Self { cluster, observed, ratings, pods, set } = self;
-            let slow = SlowDisks::new(&cluster, &observed, ratings, &pods, Some(&set));
-            let changes = slow.relabelled(&pods).into_iter();
+            let Self { cluster, observed, ratings, pods, set, removal } = self;
+            let children = Children { pods, set: Some(set), ..Children::default() };
+            let slow = SlowDisks::new(&cluster, &observed, ratings, &children, removal);
+            let changes = slow.relabelled(&children.pods).into_iter();
             let changes = changes.map(|(pod, serves)| format!("{}={serves}", pod.name_any()));
             let reason = slow.condition(&cluster).map(|(reason, _)| reason);
             (slow.narrows_service, changes.collect(), reason)
@@ -215,19 +225,19 @@ mod tests {
     #[test]
     fn members_depart_one_at_a_time() {
         let shrinking = || {
-            let mut case = Case { ratings: BTreeMap::new(), ..Case::new() };
+            let mut case = Case { ratings: BTreeMap::new(), removal: Some(2), ..Case::new() };
             case.cluster.desired.replicas = 1;
             case
         };
         assert_eq!(shrinking().decide(), (true, vec!["demo-2=false".to_owned()], None));
 
-        let mut removed = shrinking();
+        let mut removed = Case { removal: Some(1), ..shrinking() };
         removed.take_out(2);
         removed.observed.members.retain(|member| member.ordinal != Some(2));
         assert_eq!(removed.decide(), (true, vec!["demo-1=false".to_owned()], None));
 
         let changes: [fn(&mut Case); 3] = [
-            |case| case.cluster.desired.replicas = 3,
+            |case| case.removal = None,
             |case| case.cluster.spec.paused = true,
             |case| case.observed.pods.get_mut(&0).unwrap().is_ready = false,
         ];
@@ -236,6 +246,30 @@ mod tests {
             needed.take_out(2);
             change(&mut needed);
             assert_eq!(needed.decide(), (false, vec!["demo-2=true".to_owned()], None));
+        }
+    }
+
+    #[test]
+    fn cut_off_member_leaves_and_returns() {
+        let cut_off = || {
+            let mut case = Case { ratings: BTreeMap::new(), ..Case::new() };
+            case.observed.reports.get_mut(&2).unwrap().leader = None;
+            case
+        };
+        assert_eq!(cut_off().decide(), (true, vec!["demo-2=false".to_owned()], None));
+        let beside_slow_disk = Case { ratings: Case::new().ratings, ..cut_off() }.decide();
+        assert_eq!(beside_slow_disk, (true, vec!["demo-2=false".to_owned()], Some("StillNeeded")));
+
+        let changes: [fn(&mut Case); 3] = [
+            |case| case.observed = outdated(),
+            |case| case.observed.has_quorum = false,
+            |case| case.observed.pods.get_mut(&2).unwrap().is_ready = false,
+        ];
+        for change in changes {
+            let mut case = cut_off();
+            case.take_out(2);
+            change(&mut case);
+            assert_eq!(case.decide(), (false, vec!["demo-2=true".to_owned()], None));
         }
     }
 

@@ -25,9 +25,8 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::api::keys;
-use crate::cluster::desired::{CONTAINER, DesiredMembers, Ports};
+use crate::cluster::desired::{CONTAINER, DesiredMembers, Ports, RESTARTED_AT};
 use crate::cluster::observed::{Member, Observed, Set};
-use crate::cluster::prepare::rollout::RESTARTED_AT;
 use crate::values::number;
 
 /// The fewest members that keep their quorum while one of them restarts.

@@ -17,6 +17,7 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use super::circumstances::Circumstances;
 use super::evidence::is_data_gone;
 use super::growth::{self, GrowthOrder};
+use super::replacement::{self, Turn};
 use super::step::{Plan, Step};
 use super::wait::Wait;
 use crate::cluster::desired::DesiredMembers;
@@ -377,10 +378,8 @@ impl Planner<'_> {
         (replicas > self.set.replicas).then_some(Plan::Do(Step::SetReplicas { replicas }))
     }
 
-    /// Returns the lowest ordinal that both the spec and the StatefulSet include, but that has no member.
     fn first_gap(&self) -> Option<Ordinal> {
-        let desired = 0..self.set.replicas.min(self.desired.replicas);
-        desired.into_iter().find(|ordinal| self.observed.member(*ordinal).is_none())
+        replacement::first_gap(self.desired, self.observed)
     }
 
     /// Adds a learner for a pod without a member. If the pod's PVC was used before, replaces that PVC first.
@@ -455,6 +454,11 @@ impl Planner<'_> {
             return None;
         }
         let ordinal = lost.ordinal?;
+        if !self.needs_repair(lost)
+            && let Some(awaited) = replacement::joining(self.desired, self.observed, lost)
+        {
+            return Some(Plan::Wait(Wait::Turn(Turn { replaced: ordinal, awaited })));
+        }
         Some(match self.can_remove(lost) {
             true => Plan::Do(removal(lost, ordinal)),
             false if self.has_deleted_disk(lost.ordinal) => {

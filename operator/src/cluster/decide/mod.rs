@@ -19,6 +19,7 @@ pub mod evidence;
 pub(crate) mod gate;
 mod growth;
 pub(crate) mod members;
+pub(crate) mod replacement;
 mod restore;
 pub(super) mod rollback;
 pub(crate) mod search;
@@ -36,7 +37,7 @@ use self::step::{Plan, RestoreStep, Step};
 use self::wait::Wait;
 use super::children::UnboundClaims;
 use super::desired::DesiredMembers;
-use super::observed::{Observed, Set};
+use super::observed::{Observed, Ordinal, Set};
 use super::secure::progress::{Progress, blocked};
 use crate::api::reasons;
 use crate::api::v1alpha1::{Hold, Phase, RestoreStatus};
@@ -94,6 +95,21 @@ pub(crate) fn next_step(
         Next::Do(step) => only(Plan::Do(step), restore),
         Next::Wait => only(Plan::Wait(switching(restore.as_ref())), restore),
     }
+}
+
+/// Returns the voter whose removal is the next step, if a user has asked for that removal. Its clients move away first.
+pub(crate) fn next_departure(
+    desired: &DesiredMembers,
+    observed: &Observed,
+    circumstances: &Circumstances,
+    now: Timestamp,
+) -> Option<Ordinal> {
+    let Plan::Do(Step::RemoveMember { ordinal, id }) = plan(desired, observed, circumstances, now)
+    else {
+        return None;
+    };
+    let is_asked = desired.replace_member == Some(id) || ordinal >= desired.replicas;
+    (is_asked && observed.voters().any(|voter| voter.id == id)).then_some(ordinal)
 }
 
 /// Returns the status of a restore that cannot go on during a hold.

@@ -1,5 +1,6 @@
 //! The reasons why the operator takes no step, and their messages for the status.
 
+use super::replacement::Turn;
 use crate::api::keys::{
     ADOPT_CLAIMS, CLIENT_PORT, CLUSTER_UID_LABEL, RECOVER_QUORUM, REPLACE_MEMBER, SEPARATE_COPY,
 };
@@ -98,6 +99,8 @@ pub(crate) enum Wait {
     OnlyMember {
         ordinal: Ordinal,
     },
+    /// A requested replacement waits until another member has joined.
+    Turn(Turn),
     /// A requested replacement waits until new PVCs get the StorageClass of the spec.
     StorageClass,
     /// A listed member has a peer URL that differs from its pod's.
@@ -182,6 +185,7 @@ impl Wait {
             Self::UnknownLearner { .. } => reasons::UNKNOWN_LEARNER,
             Self::Unreachable { .. } => reasons::MEMBER_UNREACHABLE,
             Self::DeletedDisk { .. } => reasons::DISK_DELETED,
+            Self::Turn(_) => "WaitingForMember",
             Self::StorageClass => "WaitingForStorageClass",
             Self::Learner { .. } => "CopyingData",
             Self::Updated { .. } => "UpdateStopped",
@@ -233,6 +237,7 @@ impl Wait {
             | Self::Updated { .. }
             | Self::Quorum { .. }
             | Self::OnlyMember { .. }
+            | Self::Turn(_)
             | Self::StorageClass
             | Self::NoQuorum { lost_cluster: None } => Class::Passing,
         }
@@ -293,6 +298,7 @@ impl Wait {
             }
             Self::Updated { ordinal } => update_stopped(cluster, namespace, *ordinal),
             Self::Quorum { ordinal } => needed_for_quorum(cluster, *ordinal),
+            Self::Turn(turn) => awaited_turn(cluster, *turn),
             Self::StorageClass => old_class(),
             Self::OnlyMember { ordinal } => only_member(cluster, *ordinal),
             Self::PeerUrl { ordinal } => format!(
@@ -323,6 +329,12 @@ fn only_member(cluster: &str, ordinal: Ordinal) -> String {
     format!(
         "{REPLACE_MEMBER} waits, because {cluster}-{ordinal} is the only member; raise `replicas` first, so that another \
          member copies the data"
+    )
+}
+
+fn awaited_turn(cluster: &str, Turn { replaced, awaited }: Turn) -> String {
+    format!(
+        "{REPLACE_MEMBER} waits for {cluster}-{awaited}, and {cluster}-{replaced} keeps serving until then"
     )
 }
 

@@ -28,6 +28,9 @@ pub(crate) enum StepError {
     Timeout,
     #[error("the StatefulSet is gone")]
     NoSet,
+    /// The first part of a removal is under way, and the next attempts complete the step.
+    #[error("the member's clients are moving to other members")]
+    MovingClients,
     /// The cluster is not ready for the step, for example because another pod is not.
     #[error("{0}")]
     TooEarly(String),

@@ -31,7 +31,7 @@ impl Executor<'_> {
         self.record_error(step, result.as_ref().err()).await;
         let label = match &result {
             Ok(()) => "ok",
-            Err(StepError::TooEarly(_)) => "early",
+            Err(StepError::TooEarly(_) | StepError::MovingClients) => "early",
             Err(_) => "error",
         };
         metrics::STEPS.with_label_values(&[step.reason(), label]).inc();
@@ -47,7 +47,9 @@ impl Executor<'_> {
 
     /// Stores why a step has failed, so that the next status can quote the error, or removes an earlier error.
     async fn record_error(&self, step: &Step, error: Option<&StepError>) {
-        let error = error.filter(|error| !error.is_conflict()).map(ToString::to_string);
+        let is_refusal =
+            |error: &&StepError| !error.is_conflict() && !matches!(error, StepError::MovingClients);
+        let error = error.filter(is_refusal).map(ToString::to_string);
         let operation = self.object.status.as_ref().and_then(|status| status.operation.as_ref());
         let earlier = operation.filter(|operation| operation.what == step.to_string());
         if error.as_ref() != earlier.and_then(|operation| operation.error.as_ref()) {
@@ -78,6 +80,9 @@ impl Executor<'_> {
                         .publish(object, EventType::Normal, step.reason(), step.to_string())
                         .await;
                 }
+            }
+            Err(StepError::MovingClients) => {
+                tracing::info!(name, namespace, %step, "the member's clients are moving");
             }
             Err(StepError::TooEarly(reason)) => {
                 tracing::info!(name, namespace, %step, reason, "the cluster is not ready for a step");

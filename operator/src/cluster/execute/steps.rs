@@ -17,12 +17,12 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::executor::{Executor, StepError};
-use crate::api::keys::{
-    CLUSTER_LABEL, MOVE_CLIENTS, RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE,
-};
+use crate::api::keys::{CLUSTER_LABEL, RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE};
 use crate::api::v1alpha1::{QuorateCluster, Snapshot, Store};
 use crate::backup::volume::join_archiver;
 use crate::cluster::apply::departures::Clients;
+use crate::cluster::apply::edits::rules::{intended, note_written};
+use crate::cluster::apply::objects::ask_to_move_clients;
 use crate::cluster::apply::recreate::recreate;
 use crate::cluster::decide::step::Step;
 use crate::cluster::manifests::{self, jobs};
@@ -43,8 +43,9 @@ impl Executor<'_> {
                 self.delete::<PersistentVolumeClaim>(&self.cluster.claim_name(0), uid, None).await
             }
             Step::CreateSet { replicas } => {
-                let set =
+                let mut set =
                     manifests::stateful_set(self.cluster, *replicas, self.children.generation());
+                note_written(&mut set);
                 self.create::<StatefulSet>(set).await?;
                 self.delete_restore().await
             }
@@ -292,6 +293,7 @@ impl Executor<'_> {
     async fn patch_template(&self, template: Value, settled: Value) -> Result<(), StepError> {
         let mut object = serde_json::to_value(self.set()?).expect("an object has string keys");
         object["spec"]["template"] = template;
+        note_written(&mut object);
         object["metadata"]["annotations"][SETTLED_TEMPLATE] = settled;
         if let Some(annotations) = object["metadata"]["annotations"].as_object_mut() {
             annotations.retain(|_, value| !value.is_null());
@@ -306,8 +308,10 @@ impl Executor<'_> {
 
     async fn offer_template(&self) -> Result<(), StepError> {
         let set = self.set()?;
-        let current =
-            serde_json::to_string(&set.spec.template).expect("a template has string keys");
+        // An edit that the operator has not undone yet must not become the template that worked.
+        let unedited =
+            self.children.edits.remaining.as_ref().map(|_| intended(&self.cluster.spec, set));
+        let current = json!(unedited.as_ref().unwrap_or(set).spec.template).to_string();
         let settled = set.annotations().get(SETTLED_TEMPLATE).cloned().unwrap_or(current);
         self.patch_template(self.template(), json!(settled)).await
     }
@@ -327,19 +331,14 @@ impl Executor<'_> {
     async fn move_clients(&self, ordinal: Ordinal) -> Result<(), StepError> {
         let name = self.cluster.pod_name(ordinal);
         let Some(pod) = self.api::<Pod>().find(&name).await? else { return Ok(()) };
-        let now = Timestamp::now();
-        let reason = match Clients::of(&pod, self.cluster.spec.service.drain_s(), now) {
+        match Clients::of(&pod, self.cluster.spec.service.drain_s(), Timestamp::now()) {
             Clients::Gone => return Ok(()),
-            Clients::Arriving => "is leaving the Service",
-            Clients::Moving => "is moving its clients",
+            Clients::Arriving | Clients::Moving => {}
             Clients::Connected => {
-                let metadata = json!({"uid": pod.uid(), "annotations": {MOVE_CLIENTS: now}});
-                let patch = Patch::Merge(json!({"metadata": metadata}));
-                self.api::<Pod>().patch(&name, &PatchParams::default(), &patch).await?;
-                "is moving its clients"
+                ask_to_move_clients(&self.context.client, self.cluster, &pod).await?;
             }
-        };
-        Err(StepError::TooEarly(format!("the pod {name} {reason}")))
+        }
+        Err(StepError::MovingClients)
     }
 
     fn member(&self) -> Result<&MemberClient, StepError> {

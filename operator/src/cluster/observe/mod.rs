@@ -32,8 +32,9 @@ use tracing::instrument;
 use super::apply::slow_disks::SlowDisks;
 use super::children::{Children, is_ready, last_exit};
 use super::decide::rollback::marks;
+use super::decide::{Circumstances, next_departure};
 use super::secure::settings::Switches;
-use super::state::{Observation, Subject};
+use super::state::{Applied, Observation, Subject};
 use crate::api::keys::CLUSTER_LABEL;
 use crate::api::v1alpha1::QuorateCluster;
 use crate::cache::Pass;
@@ -151,8 +152,10 @@ pub(crate) async fn connections_and_disks(
         observed.disconnected = members::disconnected(clients, observed).await;
     }
     let ratings = members::slow_disks(clients, observed).await;
+    let circumstances = Circumstances::of(subject, seen, &Applied::default(), "");
+    let removal =
+        next_departure(&cluster.desired, &seen.observed, &circumstances, Timestamp::now());
     let suspects = seen.rolled_back.keys();
-    seen.slow_disks =
-        SlowDisks::new(cluster, observed, ratings, &children.pods, children.set.as_ref())
-            .without(suspects.map(|ordinal| cluster.pod_name(*ordinal)), &children.pods);
+    seen.slow_disks = SlowDisks::new(cluster, &seen.observed, ratings, children, removal)
+        .without(suspects.map(|ordinal| cluster.pod_name(*ordinal)), &children.pods);
 }

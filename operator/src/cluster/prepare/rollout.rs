@@ -16,9 +16,7 @@ use kube::ResourceExt as _;
 use crate::api::keys::COPY;
 use crate::api::v1alpha1::ClusterSpec;
 use crate::cluster::children::Children;
-
-/// The annotation that kubectl sets. The copy has the times that were seen under the same key, as a JSON list.
-pub(crate) const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
+use crate::cluster::desired::RESTARTED_AT;
 
 fn time_in(template: &PodTemplateSpec) -> Option<String> {
     template.metadata.as_ref()?.annotations.as_ref()?.get(RESTARTED_AT).cloned()
@@ -40,6 +38,7 @@ pub(super) fn new_request(spec: &ClusterSpec, children: &Children) -> Option<Str
 }
 
 /// Returns the entry of the copy that lists all times which the StatefulSet has now, or can get from the operator.
+/// It has kubectl's key, and a JSON list as its value.
 pub(super) fn seen_times(spec: &ClusterSpec, children: &Children) -> (String, String) {
     let present = children.set.as_ref().and_then(|set| time_in(&set.spec.template));
     let settled = children.working_template().as_ref().and_then(time_in);

@@ -181,7 +181,8 @@ fn degraded(
 fn progress(situation: &Situation, operation: Option<&Operation>) -> Finding {
     match situation.plan {
         Plan::Do(step) => {
-            let message = match operation.and_then(|operation| operation.error.as_ref()) {
+            let error = operation.and_then(|operation| operation.error.as_ref());
+            let message = match error.filter(|_| !routine::is_refusal_usual(situation, step)) {
                 Some(error) => format!("cannot {step}: {error}"),
                 None => step.to_string(),
             };

@@ -14,6 +14,7 @@
 //! | `SmallStorage`, `OldStorageClass` | the capacity and the class of each PVC | the watch of PVCs |
 //! | `Hibernated`, `OutOfMemory` | the pods and their last exits | the watch of pods |
 //! | `Withheld` | the report of a search Job, or of the restore Job | polls every 2 s |
+//! | `TemplateEdited` | the StatefulSet's pod template | the watch of StatefulSets |
 //! | `Stalled` | the validation, or the restore Job | the watch of clusters |
 //!
 //! The operator replaces a silent watch after 40 s, and reads all evidence again after an hour. If a reconcile fails or
@@ -26,6 +27,7 @@ mod members;
 mod origin;
 mod problems;
 pub(crate) mod remarks;
+mod requests;
 mod routine;
 pub(crate) mod situation;
 mod storage;
@@ -39,18 +41,17 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 pub use self::members::cluster_id;
 use self::remarks::Remarks;
 use self::routine::CREATING;
+pub(crate) use self::situation::Inputs;
 use self::situation::Situation;
 use super::decide::step::{Plan, Step};
 use super::decide::wait::Wait;
 use super::decide::{self, Choice, bootstrap};
 use super::desired::Cluster;
 use super::observed::Id;
-use super::state::{Applied, Observation, Start, Subject};
+use super::state::{Observation, Start, Subject};
 use super::topology::MEMBERS_MIN;
 use crate::api::reasons;
-use crate::api::v1alpha1::{
-    BootstrapPhase, BootstrapStatus, ClusterStatus, Phase, RECOVERABLE, SecurityStatus,
-};
+use crate::api::v1alpha1::{BootstrapPhase, BootstrapStatus, ClusterStatus, Phase, RECOVERABLE};
 use crate::conditions::{Finding, condition, condition_in};
 
 /// The type of the condition which says that `bootstrap.fromBackup` has passed over a newer backup.
@@ -58,20 +59,6 @@ use crate::conditions::{Finding, condition, condition_in};
 /// The restore Job's listing of the target is the evidence. A restore or `accept-bootstrap` clears the condition. It
 /// never expires, because the cluster keeps running without the newer data.
 pub(crate) const NEWER_BACKUP: &str = "NewerBackup";
-
-/// The results of the earlier phases.
-pub(crate) struct Inputs<'a> {
-    pub(crate) subject: &'a Subject,
-    pub(crate) seen: &'a Observation,
-    pub(crate) security: SecurityStatus,
-    /// The condition `Secure`.
-    pub(crate) secure: Finding,
-    pub(crate) applied: &'a Applied,
-    pub(crate) choice: &'a Choice,
-    /// The identity of this operator process.
-    pub(crate) operator: &'a str,
-    pub(crate) now: Timestamp,
-}
 
 /// Returns the next status of a cluster.
 pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
@@ -85,7 +72,7 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
         observed,
         plan: &choice.plan,
         failures: &applied.failures,
-        remarks: &remarks(inputs),
+        remarks: &remarks(inputs, old),
         old,
         generation,
         operator,
@@ -102,6 +89,7 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
     };
     let health = health::describe(&Situation { plan: &described, ..situation });
     let operation = health::operation(&situation);
+    let requests = requests::next(inputs, old, health.is("Ready"));
 
     // Complete the conditions.
     let mut conditions = health.conditions;
@@ -126,14 +114,7 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
     conditions.extend(colocated(inputs, old));
     conditions.extend(applied.forecast.condition(&old.conditions, generation, now));
 
-    // While a restore has stopped the members, the phase says why, unless the spec holds the restore up.
-    let is_down = choice
-        .restore
-        .as_ref()
-        .is_some_and(|restore| matches!(restore.phase, Phase::Stopping | Phase::Starting));
-    let is_held =
-        choice.plan.is_held() || matches!(health.phase.as_deref(), Some("Refused" | "Hibernated"));
-    let is_restoring = (is_down || is_switch) && !is_held;
+    let is_restoring = is_restoring(choice, health.phase.as_deref());
     let inventory = &replacement.inventory;
     ClusterStatus {
         phase: if is_restoring { Some("Restoring".to_owned()) } else { health.phase },
@@ -143,6 +124,8 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
         operation,
         security: inputs.security.clone(),
         conditions,
+        requests,
+        template: subject.children.edits.status.clone(),
         restore: choice.restore.clone(),
         bootstrap,
         backups: match &applied.schedules {
@@ -154,6 +137,17 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
         revision_bound: Some(replacement.highest_revision).filter(|bound| *bound > 0),
         ..health
     }
+}
+
+/// Returns whether a restore has stopped the members. The phase then says so, unless the spec holds the restore up.
+fn is_restoring(choice: &Choice, phase: Option<&str>) -> bool {
+    let is_down = choice
+        .restore
+        .as_ref()
+        .is_some_and(|restore| matches!(restore.phase, Phase::Stopping | Phase::Starting));
+    let is_switch = matches!(choice.plan, Plan::Do(Step::Switch(_)));
+    let is_held = choice.plan.is_held() || matches!(phase, Some("Refused" | "Hibernated"));
+    (is_down || is_switch) && !is_held
 }
 
 /// Returns the plan that the conditions of a new cluster describe. A lost node replaces the message of `bootstrap` too,
@@ -175,7 +169,7 @@ fn described_start(inputs: &Inputs, bootstrap: Option<&mut BootstrapStatus>) -> 
     Plan::Wait(Wait::Bootstrapping { phase, message: lost.message.clone() })
 }
 
-fn remarks(Inputs { subject, seen, applied, .. }: &Inputs) -> Remarks {
+fn remarks(Inputs { subject, seen, applied, now, .. }: &Inputs, old: &ClusterStatus) -> Remarks {
     let Subject { children, cluster, .. } = subject;
     Remarks {
         obstacle: seen.start.obstacle.clone().or_else(|| children.obstacle.clone()),
@@ -187,7 +181,9 @@ fn remarks(Inputs { subject, seen, applied, .. }: &Inputs) -> Remarks {
         slow_disk: seen.slow_disks.condition(cluster),
         overdue: seen.outages.overdue.clone(),
         claim_generation: children.generation(),
-        is_named_member_unknown: seen.is_named_member_unknown,
+        is_named_member_unknown: seen.is_named_member_unknown
+            && !requests::is_replacement_complete(old, cluster.desired.replace_member),
+        template_edit: children.edits.report(cluster, *now),
     }
 }
 
@@ -206,7 +202,9 @@ fn colocated(Inputs { subject, seen, now, .. }: &Inputs, old: &ClusterStatus) ->
     else {
         return old.true_condition(TYPE).cloned();
     };
-    let found = nodes.colocation(cluster, &seen.observed)?;
+    let is_class_untried =
+        subject.children.is_class_untried(cluster.spec.storage.storage_class_name.as_ref());
+    let found = nodes.colocation(cluster, &seen.observed, is_class_untried)?;
     Some(condition(&old.conditions, object.metadata.generation, TYPE, found, *now))
 }
 

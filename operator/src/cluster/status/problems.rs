@@ -11,6 +11,7 @@ pub(super) fn problem(situation: &Situation) -> Option<(&'static str, String)> {
     if let Some(error) = situation.cluster.validation_errors.first() {
         return Some((reasons::SPEC_REFUSED, error.clone()));
     }
+    let edit = situation.remarks.template_edit.as_ref();
     match situation.plan {
         Plan::Wait(wait @ Wait::RolledBack { .. }) => {
             let failure = situation.failures.first().cloned();
@@ -29,6 +30,9 @@ pub(super) fn problem(situation: &Situation) -> Option<(&'static str, String)> {
         }
         _ if situation.observed.own_reports().any(|report| report.is_full) => {
             Some((reasons::OUT_OF_SPACE, out_of_space(situation.cluster)))
+        }
+        _ if let Some(edit) = edit.filter(|edit| edit.is_problem) => {
+            Some((reasons::TEMPLATE_EDITED, edit.message.clone()))
         }
         _ => situation.failures.first().map(|failure| (reasons::APPLY_FAILED, failure.clone())),
     }

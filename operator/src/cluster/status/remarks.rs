@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use super::storage::OldClass;
+use crate::api::reasons;
 use crate::api::v1alpha1::MemberStatus;
+use crate::cluster::apply::edits::rules::EditReport;
 use crate::cluster::desired::Cluster;
 use crate::cluster::inventory::Generation;
 use crate::cluster::observed::{Observed, Ordinal, quorum};
@@ -27,8 +30,8 @@ pub(crate) struct Remarks {
     pub(crate) slow_disk: Option<(&'static str, String)>,
     /// The bytes and the name of the smallest bound PVC.
     pub(crate) smallest_volume: Option<(u64, String)>,
-    /// The message of the condition `OldStorageClass`.
-    pub(crate) old_class: Option<String>,
+    pub(crate) old_class: Option<OldClass>,
+    pub(crate) template_edit: Option<EditReport>,
     /// The command that replaces the PVCs which can get no volume.
     pub(crate) unbound_claims: Option<String>,
     pub(crate) overdue: BTreeMap<Ordinal, Overdue>,
@@ -50,19 +53,26 @@ pub(crate) fn with_hints(message: String, remarks: &Remarks, members: &[MemberSt
     let risk = indispensable_node(members).map(|(node, count)| {
         format!("{count} of them run on node {node}, so its loss stops the cluster")
     });
-    extended(extended(message, remarks.hint.clone()), risk)
+    let untried_class = match &remarks.old_class {
+        Some(OldClass::Untried(doubt)) => Some(doubt.clone()),
+        Some(OldClass::Changed(_)) | None => None,
+    };
+    let edit = remarks.template_edit.as_ref().map(|edit| edit.message.clone());
+    [edit, untried_class, remarks.hint.clone(), risk].into_iter().fold(message, extended)
 }
 
-/// Returns the conditions that exist only while they are true, and leave the cluster ready.
+/// Returns the conditions that exist only while they are true. None of them ends `Ready` by itself.
 pub(crate) fn remarked(
     cluster: &Cluster,
     remarks: &Remarks,
 ) -> impl Iterator<Item = (&'static str, Finding)> + use<> {
     let out_of_memory = remarks.out_of_memory.clone().map(|kill| ("OOMKilled", kill));
+    let edit = remarks.template_edit.clone();
     let remarks = [
         ("OutOfMemory", out_of_memory),
         ("SlowDisk", remarks.slow_disk.clone()),
-        ("OldStorageClass", remarks.old_class.clone().map(|members| ("ClassChanged", members))),
+        ("OldStorageClass", remarks.old_class.as_ref().map(OldClass::reason_and_message)),
+        (reasons::TEMPLATE_EDITED, edit.map(|edit| (reasons::TEMPLATE_EDITED, edit.message))),
         ("SmallStorage", small_storage(cluster, remarks)),
     ];
     remarks.into_iter().filter_map(|(type_, remark)| {
@@ -114,6 +124,10 @@ pub(crate) fn absence(cluster: &Cluster, observed: &Observed, ordinal: Ordinal) 
     let pod = observed.pods.get(&ordinal);
     let node = pod.and_then(|pod| pod.node.as_ref()).map(|node| format!(" on node {node}"));
     let member = cluster.pod_name(ordinal) + &node.unwrap_or_default();
+    let report = observed.member(ordinal).and_then(|listed| observed.report(listed));
+    if observed.has_quorum && report.is_some_and(|report| report.leader.is_none()) {
+        return format!("{member} responds, but has no contact with the leader");
+    }
     // The planner replaces no member that still responds.
     let lost = pod
         .and_then(|pod| pod.node_lost_since)

@@ -3,6 +3,7 @@
 //! Members are also missing while the operator restarts, starts or adds them. Such routine work must not make the
 //! cluster `Degraded`, or each update would raise an alert. It counts as a problem only if it fails or takes too long.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 use super::members::{absent_joiners, awaits_probe, member_status};
@@ -30,6 +31,19 @@ const SCHEDULING_TIME_MAX: SignedDuration = SignedDuration::from_secs(30);
 
 /// The time in which the pod of a promoted member becomes ready.
 const PROBE_TIME_MAX: SignedDuration = SignedDuration::from_mins(1);
+
+/// The time for which a healthy cluster may refuse a change of its member list.
+const MEMBERSHIP_REFUSAL_TIME_MAX: SignedDuration = SignedDuration::from_secs(15);
+
+/// Returns whether a refusal of this step is no news yet.
+///
+/// The leader refuses to add or remove a member until the others have been connected for 5 s, and to promote a learner
+/// until it has caught up. `status.operation.error` has the refusal from the start.
+pub(super) fn is_refusal_usual(Situation { old, now, .. }: &Situation, step: &Step) -> bool {
+    let is_recent = |since: &Time| now.duration_since(since.0) < MEMBERSHIP_REFUSAL_TIME_MAX;
+    matches!(step, Step::AddLearner { .. } | Step::Promote { .. } | Step::RemoveMember { .. })
+        && old.refused_since.as_ref().is_none_or(is_recent)
+}
 
 /// Returns whether a cluster is still being created, so that its members are expected to be missing.
 ///
@@ -168,7 +182,7 @@ pub(super) fn phase(situation: &Situation, is_ready: bool, is_available: bool) -
         Plan::Wait(wait) if wait.is_about_setup() && !is_available => "Unknown",
         _ if !is_available => "NoQuorum",
         Plan::Do(Step::AddLearner { .. } | Step::Promote { .. } | Step::SetReplicas { .. })
-        | Plan::Wait(Wait::Learner { .. }) => SCALING,
+        | Plan::Wait(Wait::Learner { .. } | Wait::Turn(_)) => SCALING,
         Plan::Do(Step::RemoveMember { .. } | Step::DeleteClaim { .. } | Step::DeletePod { .. })
         | Plan::Wait(Wait::Disk { .. }) => "Repairing",
         Plan::Do(_) | Plan::Wait(Wait::Updated { .. } | Wait::Controller) => "Updating",

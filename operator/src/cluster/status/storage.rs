@@ -3,18 +3,36 @@
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::ResourceExt as _;
 
-use crate::api::keys::{MEMBER_ANNOTATION, PURPOSE_CLASS, REPLACE_MEMBER};
+use crate::api::keys::{MEMBER_ANNOTATION, PURPOSE_CLASS};
 use crate::api::v1alpha1::Bootstrap;
 use crate::cluster::children::{Children, class_of, is_unbound, ordinal_of, requested_bytes};
+use crate::cluster::decide::replacement::new_claim_remedy;
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::successor::is_outdated;
 
-/// Returns the message of the condition `OldStorageClass`.
+/// The condition `OldStorageClass`.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum OldClass {
+    /// Another PVC has a volume of the new class, so the members can move.
+    Changed(String),
+    /// No PVC has a volume of the new class, whose name may be mistyped.
+    Untried(String),
+}
+
+impl OldClass {
+    pub(super) fn reason_and_message(&self) -> (&'static str, String) {
+        match self {
+            Self::Changed(message) => ("ClassChanged", message.clone()),
+            Self::Untried(message) => ("ClassUntried", message.clone()),
+        }
+    }
+}
+
+/// Lists the members whose PVCs lack the class that the spec names.
 ///
 /// Kubernetes gives each PVC the default class of its time. So if the spec names no class, every class is right.
-pub(super) fn old_class(cluster: &Cluster, children: &Children) -> Option<String> {
-    let Cluster { name, namespace, spec, .. } = cluster;
-    let desired = spec.storage.storage_class_name.as_ref()?;
+pub(super) fn old_class(cluster: &Cluster, children: &Children) -> Option<OldClass> {
+    let desired = cluster.spec.storage.storage_class_name.as_ref()?;
     let old = present_claims(children).filter(|claim| class_of(claim) != Some(desired));
     let members = Vec::from_iter(old.filter_map(|claim| {
         let id = claim.annotations().get(MEMBER_ANNOTATION)?;
@@ -22,10 +40,17 @@ pub(super) fn old_class(cluster: &Cluster, children: &Children) -> Option<String
     }));
     let (first, id) = members.first()?;
     let pods = Vec::from_iter(members.iter().map(|(pod, _)| pod.as_str())).join(", ");
-    Some(format!(
-        "the PVCs of {pods} do not have the StorageClass {desired}; to move {first}, which deletes its PVC, run `kubectl -n \
-         {namespace} annotate qc {name} --overwrite {REPLACE_MEMBER}={id}`, and wait for Ready before the next member"
-    ))
+    if children.is_class_untried(Some(desired)) {
+        return Some(OldClass::Untried(format!(
+            "the StorageClass {desired:?} may be mistyped, because no PVC of this cluster has a volume of that class; \
+             before you replace any of {pods}, add a member by raising `replicas`, and wait for Ready"
+        )));
+    }
+    Some(OldClass::Changed(format!(
+        "the PVCs of {pods} do not have the StorageClass {desired}; to move {first}, which deletes its PVC, {}, and wait \
+         until that request is complete before the next member",
+        new_claim_remedy(cluster, id, false)
+    )))
 }
 
 /// Names the command that replaces the PVCs which a wrong class or size has kept from ever getting a volume.
@@ -141,7 +166,24 @@ mod tests {
     fn only_a_named_class_lists_members() {
         let listed = |class| old_class(&with_class(class).1, &children(2));
         assert_eq!([listed(Some("slow")), listed(None)], [None, None]);
-        let message = listed(Some("fast")).unwrap();
+    }
+
+    #[test]
+    fn replacement_is_advised_only_once_the_class_has_a_volume() {
+        let (_, cluster) = with_class(Some("fast"));
+        let mut children = children(2);
+        for class in ["slow", "fast"] {
+            children.claims[2].spec.as_mut().unwrap().storage_class_name = Some(class.to_owned());
+            let found = old_class(&cluster, &children);
+            let Some(OldClass::Untried(message)) = found else { panic!("{found:?}") };
+            assert!(
+                message.contains("mistyped") && !message.contains("replace-member"),
+                "{message}"
+            );
+        }
+        children.claims[2].spec.as_mut().unwrap().volume_name = Some("static".to_owned());
+        let found = old_class(&cluster, &children);
+        let Some(OldClass::Changed(message)) = found else { panic!("{found:?}") };
         assert!(
             message.contains("of demo-0, demo-1 do") && message.contains("member=a0`"),
             "{message}"

@@ -616,3 +616,39 @@ fn planned_replacement_is_never_degraded() {
         "a stuck replacement is hidden"
     );
 }
+
+#[test]
+fn waiting_replacement_names_the_member_that_it_waits_for() {
+    let replace = |cluster: &mut Cluster| cluster.desired.replace_member = Some(Id(1));
+    let words = "replace-member waits for demo-2, and demo-1 keeps serving";
+    let waiting = message_with_blocked(&[2], Plan::Wait(Wait::Quorum { ordinal: 1 }), replace);
+    assert_eq!(waiting.matches(words).count(), 1, "{waiting}");
+    let removal = Plan::Do(Step::RemoveMember { ordinal: 1, id: Id(1) });
+    assert!(!message_with_blocked(&[2], removal, replace).contains("keeps serving"));
+}
+
+#[test]
+fn only_a_lasting_refusal_of_a_removal_is_quoted() {
+    let step = Step::RemoveMember { ordinal: 2, id: Id(2) };
+    let since = Timestamp::UNIX_EPOCH;
+    let operation =
+        json!({"what": step.to_string(), "since": since, "by": "", "error": "too early"});
+    let old = json!({"phase": "Scaling", "operation": operation, "refusedSince": since});
+    let old = serde_json::from_value(old).unwrap();
+    let message = |second| {
+        let situation = Situation {
+            remarks: &Remarks::default(),
+            old: &old,
+            cluster: &validate(&object(), Limits::default()),
+            observed: &outdated(),
+            plan: &Plan::Do(step.clone()),
+            failures: &[],
+            generation: None,
+            operator: "",
+            now: Timestamp::from_second(second).unwrap(),
+        };
+        health::describe(&situation).conditions.remove(0).message
+    };
+    assert_eq!(message(14), "remove member 2 with the ID 2");
+    assert_eq!(message(15), "cannot remove member 2 with the ID 2: too early");
+}

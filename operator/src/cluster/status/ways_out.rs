@@ -8,7 +8,8 @@ use serde_json::json;
 
 use super::situation::Situation;
 use crate::api::keys::{RECOVER_QUORUM, REPLACE_MEMBER};
-use crate::cluster::decide::step::Plan;
+use crate::cluster::decide::replacement::Turn;
+use crate::cluster::decide::step::{Plan, Step};
 use crate::cluster::decide::wait::Wait;
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::claims;
@@ -19,8 +20,19 @@ use crate::cluster::state::Overdue;
 pub(super) fn advice(situation: &Situation) -> Option<String> {
     let parts = held_pods(situation)
         .chain(situation.remarks.unbound_claims.clone())
-        .chain(for_plan(situation));
+        .chain(for_plan(situation))
+        .chain(awaited_turn(situation));
     parts.reduce(|earlier, next| format!("{earlier}; {next}"))
+}
+
+/// Says that a healthy member keeps serving although a user has asked to replace it, unless the plan says so itself.
+fn awaited_turn(Situation { cluster, observed, plan, .. }: &Situation) -> Option<String> {
+    let turn = Turn::of(&cluster.desired, observed)?;
+    match plan {
+        Plan::Do(Step::RemoveMember { ordinal, .. }) if *ordinal == turn.replaced => None,
+        Plan::Wait(Wait::Turn(_) | Wait::Held(_)) => None,
+        _ => Some(Wait::Turn(turn).message(cluster)),
+    }
 }
 
 /// Names the finalizers that hold deleted pods. A member gets no new pod until the old one is gone, so neither its

@@ -2,11 +2,14 @@
 
 use k8s_openapi::jiff::Timestamp;
 
+use super::world::World;
+use super::{created, steps, turn};
 use crate::cluster::children::UnboundClaims;
 use crate::cluster::decide::members::plan;
+use crate::cluster::decide::replacement::Turn;
 use crate::cluster::decide::step::{Plan, Step};
 use crate::cluster::decide::wait::Wait;
-use crate::cluster::decide::{Circumstances, may_recreate_set};
+use crate::cluster::decide::{Circumstances, may_recreate_set, next_departure};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::tests::object;
 use crate::cluster::observed::{Disk, Id, Observed, Set};
@@ -79,4 +82,45 @@ fn roll_that_waits_for_an_unbound_claim_lets_the_set_be_recreated() {
 fn may_recreate(cluster: &Cluster, observed: &Observed) -> [bool; 3] {
     [UnboundClaims::None, UnboundClaims::Some, UnboundClaims::All]
         .map(|unbound| may_recreate_set(&cluster.desired, observed, unbound))
+}
+
+#[test]
+fn healthy_member_departs_only_after_the_others_have_joined() {
+    let stages: [fn(&mut Observed); 3] = [
+        |observed| observed.members.truncate(2),
+        |observed| observed.members[2].is_learner = true,
+        |observed| observed.pods.get_mut(&2).unwrap().is_ready = false,
+    ];
+    let (cluster, joined) = replacing(3);
+    let departure = |observed: &Observed| {
+        next_departure(&cluster.desired, observed, &Circumstances::default(), Timestamp::UNIX_EPOCH)
+    };
+    for (number, stage) in stages.into_iter().enumerate() {
+        let mut observed = joined.clone();
+        stage(&mut observed);
+        // The learner still copies the data.
+        observed.reports.retain(|ordinal, _| *ordinal != 2 || number == 2);
+        assert_eq!(departure(&observed), None, "stage {number}");
+        assert_eq!(Turn::of(&cluster.desired, &observed), Some(Turn { replaced: 0, awaited: 2 }));
+    }
+    assert_eq!((departure(&joined), Turn::of(&cluster.desired, &joined)), (Some(0), None));
+}
+
+#[test]
+fn hasty_replacements_never_leave_a_single_voter() {
+    for seed in 0..20 {
+        let mut world = World::new(seed);
+        created(&mut world, 3);
+        for former in world.observe().observed.members {
+            // The user names the next member as soon as this one has left the list.
+            world.wanted.replace_member = Some(former.id);
+            let is_removed = (0..200).any(|_| {
+                turn(&mut world);
+                assert!(world.serving() >= 2, "{world:#?}");
+                !world.observe().observed.members.contains(&former)
+            });
+            assert!(is_removed, "{world:#?}");
+        }
+        steps(&mut world);
+    }
 }
