@@ -19,6 +19,7 @@ from kube import (
     uids,
     until,
 )
+from member_changes import impose_template
 from platforms import says
 from rollback import etcdctl, keys
 
@@ -49,8 +50,7 @@ class AdviceScenarios:
 
             # The runtime cannot create a sandbox with this sysctl, just as it cannot without an IP address.
             def set_sysctls(sysctls):
-                change = {"spec": {"template": {"spec": {"securityContext": {"sysctls": sysctls}}}}}
-                kubectl("patch", "sts", name, "--type=merge", "-p", json.dumps(change))
+                impose_template(name, {"spec": {"securityContext": {"sysctls": sysctls}}}, "--type=merge")
                 kubectl("delete", "pod", *stuck)
 
             set_sysctls([{"name": "net.ipv4.ip_local_port_range", "value": "none"}])
@@ -99,8 +99,7 @@ class AdviceScenarios:
             # The lab has no attachable volumes. So a missing ConfigMap holds the pod, and the suite writes the Event.
             absent = [{"name": "absent", "configMap": {"name": "absent"}}]
             container = {"name": "quorate", "volumeMounts": [{"name": "absent", "mountPath": "/absent"}]}
-            change = {"spec": {"template": {"spec": {"volumes": absent, "containers": [container]}}}}
-            kubectl("patch", "sts", name, "-p", json.dumps(change))
+            impose_template(name, {"spec": {"volumes": absent, "containers": [container]}})
             kubectl("delete", "pod", pod)
             warns(pod, "FailedMount")
             about = {"kind": "Pod", "name": pod, "namespace": claim["metadata"]["namespace"], "uid": uids(name)[pod]}

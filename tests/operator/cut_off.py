@@ -1,4 +1,4 @@
-"""The scenario of suite.py for a member that loses its peers. It needs the lab, whose pods have this machine's clock."""
+"""The scenarios of suite.py for a member that loses its peers. They need the lab, whose pods have this machine's clock."""
 
 import contextlib
 import datetime
@@ -18,12 +18,15 @@ from kube import (
     uids,
     until,
 )
+from member_changes import served_pods
 
 NAME = "cut"
 APPLICATION = "application-cut"
 PEER_PORT = "2380"
 # The promise: a client of the Service has left a cut-off member after this time.
 LEAVE_SECONDS_MAX = 15
+# The same without the variable. The operator polls the members every 10 s, and then waits for kube-proxy.
+OPERATOR_SECONDS_MAX = 30
 # After the pod has left the Service, the next GOAWAY can take 2 s, and the end of a watch 1 s more.
 UNREADY_SECONDS_MAX = LEAVE_SECONDS_MAX - 3
 # After its move, the application must stay undisturbed for this many puts, about five seconds.
@@ -56,7 +59,7 @@ def identities():
     return uids(NAME), restarts, claims(NAME), {member["id"] for member in ready(NAME)["members"]}
 
 
-def check_moves(member, healthy, began):
+def check_moves(member, healthy, began, seconds_max):
     """Checks that the application leaves a member that is cut off since `began`, and misses no event."""
 
     def elsewhere(kind):
@@ -73,7 +76,7 @@ def check_moves(member, healthy, began):
     event_seconds = elsewhere("event")[0]["time"] - began
     failures = [one for one in records("failure") if one["time"] > began]
     print(f"    {member['role']}: puts after {put_seconds:.1f} s, events after {event_seconds:.1f} s, {len(failures)} puts failed")
-    check(max(put_seconds, event_seconds) <= LEAVE_SECONDS_MAX, f"the move took over {LEAVE_SECONDS_MAX} s")
+    check(max(put_seconds, event_seconds) <= seconds_max, f"the move took over {seconds_max} s")
     check(all(one["time"] < puts[0]["time"] for one in failures), f"a put failed after the move: {failures}")
 
     # Each revision of this cluster is one put, and the first put has revision 2.
@@ -97,7 +100,13 @@ def check_unready(member, began):
 class CutOffScenarios:
     def cut_off(self):
         """A client of the Service leaves a cut-off follower or leader within 15 s. The operator keeps that member."""
-        env = [{"name": "QUORATE_WHEN_CUT_OFF", "value": "disconnect"}]
+        self.cut_each_role([{"name": "QUORATE_WHEN_CUT_OFF", "value": "disconnect"}], LEAVE_SECONDS_MAX)
+
+    def cut_off_by_default(self) -> None:
+        """Without any setting, the operator moves a client of the Service from a cut-off member within 30 s."""
+        self.cut_each_role([], OPERATOR_SECONDS_MAX)
+
+    def cut_each_role(self, env: list[dict[str, str]], seconds_max: int) -> None:
         with self.cluster(NAME, podTemplate={"env": env}, repair={"after": "1s"}), contextlib.ExitStack() as undo:
             before = identities()
             self.pod(APPLICATION, ["/usr/local/bin/application", f"{NAME}:2379"])
@@ -109,11 +118,13 @@ class CutOffScenarios:
                 member = current_member()
                 began = time.time()
                 with self.without_peers(member):
-                    check_moves(member, healthy, began)
-                    check_unready(member, began)
+                    check_moves(member, healthy, began, seconds_max)
+                    if env:
+                        check_unready(member, began)
                     until(30, "the operator notices the cut", lambda: get("qc", NAME)["status"]["readyMembers"] == 2)
                 kubectl("wait", "--for=condition=Ready", "--timeout=90s", f"pod/{member['name']}")
                 check(identities() == before, "a member was restarted or replaced")
+                until(30, "the pod is in the Service again", lambda: len(served_pods(NAME)) == 3)
 
     @contextlib.contextmanager
     def without_peers(self, member):

@@ -108,7 +108,7 @@ class RoutineScenarios:
         """A corrected StorageClass takes effect although a roll waits for the member whose new PVC has the wrong class."""
         with self.cluster("misled") as name:
             patch(name, {"storage": {"storageClassName": "missing"}})
-            follow_quoted(until(60, "the members are listed", lambda: conditions(name).get("OldStorageClass"))["message"], "replace-member")
+            annotate(name, "replace-member", ready(name)["members"][0]["id"])
             says(name, '"missing" not found')
             before = uids(name)
             annotate(name, "restart", "now")
@@ -127,11 +127,16 @@ class RoutineScenarios:
                 patch(name, {"storage": {"storageClassName": "fast"}})
                 ready(name)
                 check((uids(name), claims(name)) == before, "a pod or a PVC was replaced unasked")
+                check("may be mistyped" in listed(), f"the class counts as tried: {listed()}")
+                patch(name, {"replicas": 4})
+                ready(name)
                 check(f"of {name}-0, {name}-1, {name}-2 do not" in listed(), f"the list is wrong: {listed()}")
                 for ordinal in range(3):
                     follow_quoted(listed(), "replace-member")
                     until(90, "the member has left the list", lambda pod=f"{name}-{ordinal}": pod not in listed())
                     ready(name)
+                patch(name, {"replicas": 3})
+                ready(name)
             classes = {get("pvc", claim)["spec"]["storageClassName"] for claim in claims(name)}
             check(classes == {"fast"} and not listed(), f"the PVCs have {classes}")
 

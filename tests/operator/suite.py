@@ -23,7 +23,7 @@ An observer fails each scenario in which a good status stays false, or a warning
 It watches all namespaces whose names start with quorate-tests. Its probes need `curl`, --lab and --s3.
 
 The scenarios of the plugin need `kubectl-quorate` on the PATH, and `plugin_import` needs `etcd` in the image.
-The scenario `cut_off` needs the binary of application.go in the image.
+The scenarios `cut_off` and `cut_off_by_default` need the binary of application.go in the image.
 The scenario `ipv6_only` runs if it is named, or with KUBE_LAB_IPV6=1, which also switches the lab to IPv6.
 Needs `kubectl`, `helm`, `openssl`, `strace` for `slow_disk`, and Prometheus 3 for `scrape` and `alerts`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
 the example `load` of the operator's crate. Its tag should start with a version. `.ci/operator` does all this in the lab.
@@ -86,6 +86,7 @@ from laptop import LaptopScenarios  # noqa: E402
 from logins import LoginScenarios  # noqa: E402
 from lost_jobs import LostJobScenarios  # noqa: E402
 from manual import ManualScenarios  # noqa: E402
+from member_changes import MemberChangeScenarios  # noqa: E402
 from mistakes import MistakeScenarios  # noqa: E402
 from observer import Observer  # noqa: E402
 from platforms import PlatformScenarios, says  # noqa: E402
@@ -113,6 +114,7 @@ def images_after_0_2(args):
 class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
     EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
+    MemberChangeScenarios,
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
     ManualScenarios, RollbackScenarios, TakeoverScenarios, AccidentScenarios, AlertScenarios, HistoryScenarios,
     UpgradeScenarios,
@@ -787,6 +789,7 @@ GROUPS = [
     ["grow_first"],
     ["planned_work"],
     ["shrink_with_open_connections", "change_class"],
+    ["edited_template", "untried_class", "queued_replacement", "awaited_requests"],
     ["copy"],
     ["rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes"],
     ["unmountable", "unmountable_majority", "unrecoverable", "service_settings"],
@@ -804,7 +807,7 @@ GROUPS = [
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["export_rollback"], ["unusable_collector"], ["upgrade_operator"], ["colocated"], ["lose_zone"], ["evicted_restore"],
     ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
-    ["lose_archiver"], ["slow_disk"], ["cut_off"], ["quotas"], ["alerts"],
+    ["lose_archiver"], ["slow_disk"], ["cut_off"], ["cut_off_by_default"], ["quotas"], ["alerts"],
     ["static_volume"], ["away"], ["idle"], ["switch"], ["interrupt_rotation"], ["expire"], ["restore_in_place"],
     ["fleet"], ["outdated_status"], ["lose_power"], ["uninstall"],
 ]
@@ -822,6 +825,7 @@ NEED_LAB = [
     "stranded_restore_in_place", "mistyped_class_in_roll",
     "slow_pull", "namesake", "new_credentials",
     "change_class", "mistyped_class", "mistyped_size", "recurring_mount_failure",
+    "cut_off_by_default", "untried_class", "queued_replacement",
 ]
 # These start dozens of clusters, so they need optimized members, and run only if the command line names them.
 LARGE = ["idle", "fleet"]
