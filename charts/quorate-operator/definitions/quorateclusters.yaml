@@ -4410,7 +4410,7 @@ spec:
                 type: string
               conditions:
                 default: []
-                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`, `OutOfMemory`, `SlowDisk`, `SmallStorage` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`. A new cluster is `Withheld` while its backups may have newer data."
+                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`, `OutOfMemory`, `SlowDisk`, `SmallStorage`, `Stalled` and `TemplateEdited` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`. A new cluster is `Withheld` while its backups may have newer data."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -4627,6 +4627,26 @@ spec:
                 description: Members in the member list.
                 format: int32
                 type: integer
+              requests:
+                description: >-
+                  The requests in the cluster's annotations. A script can wait for its request to
+                  appear in `completed`.
+                properties:
+                  completed:
+                    additionalProperties:
+                      type: string
+                    description: >-
+                      The values of the latest requests after which the cluster has become ready, by
+                      the same names.
+                    type: object
+                  pending:
+                    additionalProperties:
+                      type: string
+                    description: >-
+                      The values of the requests that wait or run, by the annotation's name without
+                      `quorate.io/`.
+                    type: object
+                type: object
               restore:
                 description: The progress of the annotation `quorate.io/restore`.
                 properties:
@@ -4724,6 +4744,44 @@ spec:
               selector:
                 description: Selects the members' pods.
                 type: string
+              template:
+                description: The record by which the operator finds edits of the StatefulSet's pod template.
+                properties:
+                  edits:
+                    description: >-
+                      The edits that the operator has undone. They are forgotten five minutes after
+                      the last one.
+                    properties:
+                      fields:
+                        description: The edited fields.
+                        items:
+                          type: string
+                        type: array
+                      returns:
+                        description: How often an edit of these fields has returned.
+                        format: int32
+                        type: integer
+                      undoneAt:
+                        description: The time of the last undo.
+                        format: date-time
+                        type: string
+                    required:
+                    - fields
+                    - returns
+                    - undoneAt
+                    type: object
+                  returned:
+                    description: >-
+                      Hash of the template that the API server has returned for it, with defaults and
+                      the changes of webhooks.
+                    type: string
+                  sent:
+                    description: Hash of the template that the operator has last written.
+                    type: string
+                required:
+                - returned
+                - sent
+                type: object
               version:
                 description: Lowest version of the members.
                 type: string
