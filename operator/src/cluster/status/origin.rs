@@ -2,7 +2,7 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
-use super::Inputs;
+use super::situation::Inputs;
 use crate::api::v1alpha1::Phase;
 use crate::cluster::decide::gate::WITHHELD;
 use crate::conditions::{Finding, condition};

@@ -15,6 +15,7 @@ use crate::api::keys::{
     REPLACE_MEMBER, RESTART, RESTORE, ROTATE_CA, SEPARATE_COPY, START_FROM,
 };
 use crate::api::v1alpha1::{ClusterStatus, Phase, RequestsStatus, SecurityStatus};
+use crate::cluster::decide::gate::WITHHELD;
 use crate::cluster::observed::Id;
 use crate::cluster::secure::settings::fingerprints;
 
@@ -162,13 +163,13 @@ fn restore(Request { value, inputs, .. }: &Request) -> Stage {
     }
 }
 
-/// The choice has no effect on a cluster that has formed before it.
-fn start(Request { value, was_pending, inputs, .. }: &Request) -> Stage {
+/// The choice has no effect on a cluster that has formed before it, unless that cluster is withheld from its clients.
+fn start(Request { value, was_pending, inputs, old }: &Request) -> Stage {
     let uid = value.split_once('/').map(|(uid, _)| uid);
     match inputs.seen.observed.cluster_id {
         _ if uid != Some(&inputs.subject.cluster.uid) => Stage::Void,
         None => Stage::Waiting,
-        Some(_) if *was_pending => Stage::Done,
+        Some(_) if *was_pending || old.is(WITHHELD) => Stage::Done,
         Some(_) => Stage::Void,
     }
 }
