@@ -73,14 +73,20 @@ impl From<Secret> for Known {
     }
 }
 
+/// A write that has failed, although this version of the Secret needs it.
+struct FailedWrite {
+    problem: String,
+    /// The first poll from then on forgets the failure, and wakes the cluster.
+    retry_at: Instant,
+}
+
 struct Entry {
     known: Known,
     /// The knowledge is at least as new as this.
     confirmed: Instant,
     polled: Instant,
     awaited_since: Option<Instant>,
-    /// Whether the next poll wakes the cluster even without a change.
-    is_retry_due: bool,
+    failed_write: Option<FailedWrite>,
 }
 
 impl Entry {
@@ -91,7 +97,7 @@ impl Entry {
             known,
             confirmed: now,
             polled: now,
-            is_retry_due: false,
+            failed_write: None,
         }
     }
 
@@ -176,10 +182,19 @@ impl UserSecrets {
         });
     }
 
-    /// Wakes the cluster at the next poll of a Secret, so that a refused write is repeated after a growing pause.
-    pub(crate) fn retry_write(&self, place: &Place) {
-        self.change(place, |entry| entry.is_retry_due = true);
-        self.await_change(place);
+    /// Remembers a failed write until the Secret changes, or a growing pause ends. The poller then wakes the cluster.
+    pub(crate) fn note_failed_write(&self, place: &Place, problem: String) {
+        let now = Instant::now();
+        self.change(place, |entry| {
+            let waited = now - *entry.awaited_since.get_or_insert(now);
+            let retry_at = now + waited.clamp(AWAITED_PAUSE_MIN, ROUND);
+            entry.failed_write = Some(FailedWrite { problem, retry_at });
+        });
+    }
+
+    /// Returns the problem of the last write, unless it is time for another attempt.
+    pub(crate) fn failed_write(&self, place: &Place) -> Option<String> {
+        Some(self.entries().get(place)?.failed_write.as_ref()?.problem.clone())
     }
 
     fn change(&self, place: &Place, change: impl FnOnce(&mut Entry)) {
@@ -225,7 +240,7 @@ impl UserSecrets {
             return false;
         }
         if entry.known == found {
-            return std::mem::take(&mut entry.is_retry_due);
+            return entry.failed_write.take_if(|failed| failed.retry_at <= sent).is_some();
         }
         // A read that is still running may have seen the version before this change.
         *entry = Entry { polled: entry.polled, ..Entry::new(found) };
@@ -387,14 +402,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn refused_write_wakes_the_cluster_once() {
+    async fn failed_write_wakes_the_cluster_once_after_a_pause() {
         let (poller, server) = start(100);
         poller.secrets.copies(names(), false).await;
         last_after(&poller, 70).await;
         server.wakes.store(0, Relaxed);
-        poller.secrets.retry_write(&Place::local("user299"));
-        last_after(&poller, 5).await;
-        assert_eq!(server.wakes.swap(0, Relaxed), 1);
+        let place = Place::local("user299");
+        poller.secrets.note_failed_write(&place, "refused".to_owned());
+        poller.secrets.copies(names(), false).await;
+        assert_eq!(poller.secrets.failed_write(&place).as_deref(), Some("refused"));
+        last_after(&poller, 10).await;
+        assert_eq!((server.wakes.swap(0, Relaxed), poller.secrets.failed_write(&place)), (1, None));
         last_after(&poller, 300).await;
         assert_eq!(server.wakes.load(Relaxed), 0);
     }

@@ -19,18 +19,24 @@
 //! - A password is never exported. Its Secret allows a user to log in with it, but not to show it to anybody.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, Resource as _, ResourceExt as _};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::certificates::{Data, text};
 use crate::api::keys::SECRET_FOR;
 use crate::api::v1alpha1::QuorateUser;
 use crate::objects::{briefly, reason};
 use crate::user_secrets::{Known, Place, UserSecrets};
+
+/// An admission webhook in the other namespace may hang. A write must end before [`briefly`] drops it, or its user would
+/// stay ready with an outdated Secret.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The state of one user's export.
 #[derive(Debug, PartialEq)]
@@ -65,12 +71,12 @@ fn failure(place: &Place, problem: &str) -> Export {
     Export::Failed(format!("Secret {}/{}: {problem}", namespace_of(place), place.name))
 }
 
-fn forbidden(place: &Place, error: &str) -> Export {
-    let remedy = format!(
-        "an operator with watchNamespace needs a Role in the namespace {} that lets it get and patch this Secret",
+/// Adds the remedy to the API server's refusal.
+fn with_remedy(place: &Place, refusal: &str) -> String {
+    format!(
+        "{refusal}; an operator with watchNamespace needs a Role in the namespace {} that lets it get and patch this Secret",
         namespace_of(place)
-    );
-    failure(place, &format!("{error}; {remedy}"))
+    )
 }
 
 /// The next action for one export.
@@ -135,7 +141,9 @@ impl Exporter<'_> {
                 );
                 return Need::Consent(failure(place, &problem));
             }
-            Some(Known::Forbidden(error)) => return Need::Consent(forbidden(place, error)),
+            Some(Known::Forbidden(error)) => {
+                return Need::Consent(failure(place, &with_remedy(place, error)));
+            }
             Some(Known::Unreadable(error)) => return Need::Nothing(failure(place, error)),
             Some(Known::Unread) | None => return Need::Nothing(Export::Pending),
         };
@@ -158,6 +166,10 @@ impl Exporter<'_> {
         if data.iter().all(|(key, value)| stored(key) == Some(value)) {
             return Need::Nothing(Export::Current);
         }
+        // If each reconcile repeated a write that hangs, the other namespace would slow down every step of the cluster.
+        if let Some(problem) = self.poller.failed_write(place) {
+            return Need::Nothing(failure(place, &problem));
+        }
         let metadata = json!({"uid": secret.uid(), "resourceVersion": secret.resource_version()});
         Need::Patch(json!({"metadata": metadata, "data": data}))
     }
@@ -165,26 +177,29 @@ impl Exporter<'_> {
     async fn write(&self, place: &Place, patch: Value) -> Export {
         let namespace = namespace_of(place);
         let api: Api<Secret> = Api::namespaced(self.client.clone(), namespace);
-        match api.patch(&place.name, &PatchParams::default(), &Patch::Merge(patch)).await {
-            Ok(secret) => {
+        let params = PatchParams::default();
+        let patch = Patch::Merge(patch);
+        let problem = match timeout(WRITE_TIMEOUT, api.patch(&place.name, &params, &patch)).await {
+            Ok(Ok(secret)) => {
                 tracing::info!(namespace, name = place.name, "Secret exported");
                 self.poller.note(place, secret.into());
-                Export::Current
+                return Export::Current;
             }
-            Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => {
+            Ok(Err(kube::Error::Api(status))) if [404, 409].contains(&status.code) => {
                 self.poller.note(place, Known::Unread);
-                Export::Pending
+                return Export::Pending;
             }
-            Err(error) => {
-                self.poller.retry_write(place);
-                match error {
-                    kube::Error::Api(status) if status.code == 403 => {
-                        forbidden(place, &status.message)
-                    }
-                    error => failure(place, &reason(&error)),
-                }
+            Ok(Err(kube::Error::Api(status))) if status.code == 403 => {
+                with_remedy(place, &status.message)
             }
-        }
+            Ok(Err(error)) => reason(&error),
+            Err(_) => {
+                "the write has timed out; check the admission webhooks for Secrets".to_owned()
+            }
+        };
+        let export = failure(place, &problem);
+        self.poller.note_failed_write(place, problem);
+        export
     }
 }
 
@@ -217,7 +232,7 @@ mod tests {
         json!(BTreeMap::from(data.map(|(key, value)| (key, ByteString(value.into())))))
     }
 
-    /// Exports to a server that responds with `code`. Returns the outcome, and each request with its body.
+    /// Exports to a server that responds with `code`, or never for 0. Returns the outcome, and each request with its body.
     async fn export(found: Known, code: u16) -> (Export, Vec<(String, Value)>) {
         let requests = Arc::new(Mutex::new(Vec::new()));
         let shared = requests.clone();
@@ -227,6 +242,9 @@ mod tests {
                 let line = format!("{} {}", request.method(), request.uri().path());
                 let body = request.into_body().collect_bytes().await.unwrap();
                 requests.lock().unwrap().push((line, serde_json::from_slice(&body).unwrap()));
+                if code == 0 {
+                    std::future::pending::<()>().await;
+                }
                 let body = json!({"metadata": {}, "code": code, "message": "refused"});
                 Response::builder().status(code).body(Body::from(body.to_string().into_bytes()))
             }
@@ -242,14 +260,20 @@ mod tests {
             ("password", "added by hand"),
         ];
         let source = Data::from(keys.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        let poller = UserSecrets::unpolled(client.clone(), "db");
+        poller.copies([place(&user).unwrap()].into(), true).await;
         let exporter = Exporter {
             client: &client,
-            poller: &UserSecrets::unpolled(client.clone(), "db"),
+            poller: &poller,
             found: &[(place(&user).unwrap(), found)].into(),
             sources: [(name.as_str(), &source)].into(),
             endpoint: ENDPOINT.to_owned(),
         };
-        let outcome = exporter.sync(&[user]).await.by_user.remove(&name).unwrap();
+        let users = [user];
+        let outcome = exporter.sync(&users).await.by_user.remove(&name).unwrap();
+        if matches!(outcome, Export::Failed(_)) {
+            assert_eq!(exporter.sync(&users).await.by_user[&name], outcome);
+        }
         (outcome, requests.lock().unwrap().clone())
     }
 
@@ -303,6 +327,16 @@ mod tests {
         for code in [404, 409] {
             assert_eq!(export(empty(), code).await.0, Export::Pending);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hanging_write_fails_and_spares_the_next_reconcile() {
+        let (outcome, requests) = export(secret("db/app", &Value::Null).into(), 0).await;
+        assert!(
+            matches!(&outcome, Export::Failed(text) if text.contains("webhooks")),
+            "{outcome:?}"
+        );
+        assert_eq!(requests.len(), 1);
     }
 
     #[test]
