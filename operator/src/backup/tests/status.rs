@@ -58,6 +58,7 @@ async fn plaintext_warns_if_the_schedule_gets_its_key_during_the_save() {
         spec["target"] = json!({"s3": {"bucket": bucket}});
         site.kube.create(BACKUPS, json!({"metadata": {"name": name}, "spec": spec}));
         site.settle().await;
+        site.kube.add_pod(name, "Running", json!({"running": {}}));
     }
     site.change(SCHEDULES, key("age")).await;
     for name in ["beside", "apart", "encrypted"] {
