@@ -1,16 +1,23 @@
-//! A collector of OpenTelemetry receives a reconcile with its steps.
+//! An OpenTelemetry collector receives a reconcile with its steps, and no address of a collector ends the operator.
 
 use std::convert::Infallible;
+use std::io::{BufRead as _, BufReader};
+use std::net::TcpListener;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
 
 use http::{Method, Request, Response, StatusCode};
 use kube::Client;
 use kube::client::Body;
 use kube::runtime::events::{Recorder, Reporter};
 use quorate_harness::collector;
+use quorate_harness::process::tls::TlsFiles;
 use quorate_operator::api::v1alpha1::Image;
 use quorate_operator::context::Context;
 use quorate_operator::controller::reconcile_once;
 use quorate_operator::telemetry;
+use quorate_transport::{KeyFiles, PortSettings};
 use serde_json::{Value, json};
 use tracing::instrument::WithSubscriber as _;
 
@@ -75,4 +82,109 @@ async fn trace_shows_reconcile_with_its_steps() {
     let names: Vec<&str> = steps.iter().map(|span| span.name.as_str()).collect();
     let expected = ["read objects", "ask members", "apply objects", "write status", "take step"];
     assert_eq!(names, expected);
+}
+
+/// An operator process whose API server closes each connection. Each of its requests is a span.
+struct Operator {
+    process: Child,
+    lines: mpsc::Receiver<String>,
+    log: String,
+    _kubeconfig: tempfile::NamedTempFile,
+}
+
+impl Operator {
+    /// The names of the variables lack `OTEL_EXPORTER_OTLP_`.
+    fn start(variables: &[(&str, &str)]) -> std::io::Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let kubeconfig = tempfile::NamedTempFile::new()?;
+        let config = json!({
+            "current-context": "a",
+            "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+            "clusters": [{"name": "a", "cluster": {"server": format!("http://{}", listener.local_addr()?)}}],
+            "users": [{"name": "a", "user": {}}],
+        });
+        std::fs::write(&kubeconfig, config.to_string())?;
+        std::thread::spawn(move || listener.incoming().for_each(drop));
+
+        let mut process = Command::new(env!("CARGO_BIN_EXE_quorate-operator"))
+            .args(["run", "--member-image=quorate:1", "--http-address=127.0.0.1:0"])
+            .env_clear()
+            .env("KUBECONFIG", kubeconfig.path())
+            .env("OTEL_BSP_SCHEDULE_DELAY", "50")
+            .envs(
+                variables.iter().map(|(name, value)| (format!("OTEL_EXPORTER_OTLP_{name}"), value)),
+            )
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let output = BufReader::new(process.stdout.take().expect("the output is piped"));
+        let (sender, lines) = mpsc::channel();
+        std::thread::spawn(move || {
+            output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+        });
+        Ok(Self { process, lines, log: String::new(), _kubeconfig: kubeconfig })
+    }
+
+    /// Waits until a condition holds, which gets the log so far.
+    fn wait(&mut self, holds: impl Fn(&str) -> bool) {
+        let deadline = Instant::now() + Duration::from_mins(1);
+        while !holds(&self.log) {
+            let line = self.lines.recv_timeout(Duration::from_millis(20));
+            let has_exited = line == Err(mpsc::RecvTimeoutError::Disconnected);
+            assert!(!has_exited && Instant::now() < deadline, "{}", self.log);
+            self.log.extend(line);
+        }
+    }
+}
+
+impl Drop for Operator {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[test]
+fn variables_choose_between_tls_and_plaintext() {
+    let files = TlsFiles::new().unwrap();
+    let [ca, cert, key] = ["trusted-ca-file", "cert-file", "key-file"].map(|flag| files.path(flag));
+    for (scheme, has_tls) in [("https://", true), ("", true), ("", false)] {
+        let collector = collector::Collector::start().unwrap();
+        let files = KeyFiles { cert: cert.clone(), key: key.clone() };
+        let address = match has_tls {
+            true => {
+                collector.listen_with_tls(PortSettings { files, ..Default::default() }).unwrap()
+            }
+            false => collector.address(),
+        };
+        let variables = [
+            ("ENDPOINT", &*format!("{scheme}{address}")),
+            ("CERTIFICATE", ca.to_str().unwrap()),
+            ("INSECURE", if has_tls { "" } else { "true" }),
+        ];
+        Operator::start(&variables).unwrap().wait(|_| !collector.take().is_empty());
+    }
+}
+
+#[test]
+fn operator_warns_and_runs_with_a_collector_that_it_cannot_use() {
+    let collector = collector::Collector::start().unwrap();
+    let address = collector.address();
+    let files = TlsFiles::new().unwrap();
+    for (endpoint, ca, warning) in [
+        (format!("ftp://user:hunter2@{address}"), "trusted-ca-file", "the scheme ftp is unknown"),
+        (format!("http:// {address}"), "trusted-ca-file", "runs without traces"),
+        (format!("https://{address}"), "absent", "runs without traces"),
+        // Without a scheme, the operator never falls back to plaintext.
+        (address.to_string(), "trusted-ca-file", "cannot send spans to the collector"),
+    ] {
+        let ca = files.path(ca);
+        let variables = [("ENDPOINT", &*endpoint), ("CERTIFICATE", ca.to_str().unwrap())];
+        let mut operator = Operator::start(&variables).unwrap();
+        operator.wait(|log| log.contains(warning) && log.contains("Lease cannot be read"));
+        assert!(
+            !operator.log.contains("hunter2") && collector.take().is_empty(),
+            "{}",
+            operator.log
+        );
+    }
 }

@@ -20,6 +20,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.do_HEAD()
         threading.Event().wait()
 
+    def log_message(self, *_: object) -> None:
+        """Keeps the requests out of the suite's report."""
+
 
 if __name__ == "__main__":
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
