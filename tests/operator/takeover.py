@@ -20,7 +20,9 @@ def work():
         found[f"pod/{pod['metadata']['name']}"] = pod["status"]["containerStatuses"][0]["restartCount"]
     for owner in get("statefulsets,deployments")["items"]:
         if owner["metadata"]["name"].startswith(NAME):
-            found[f"{owner['kind']}/{owner['metadata']['name']}"] = owner["metadata"]["uid"], owner["metadata"]["generation"]
+            # A Deployment's generation also counts the changes of its annotations, which restart nothing.
+            version = owner["spec"] if owner["kind"] == "Deployment" else owner["metadata"]["generation"]
+            found[f"{owner['kind']}/{owner['metadata']['name']}"] = owner["metadata"]["uid"], version
     for cron_job in get("cronjobs")["items"]:
         found[f"CronJob/{cron_job['metadata']['name']}"] = cron_job["metadata"]["uid"], cron_job["spec"]
     found["forecast"] = get("qc", NAME)["status"]["forecast"]["checked"]

@@ -180,6 +180,7 @@ pub(crate) const SCRATCH: &str = "quorate.io/scratch-mib";
 /// On an archiver's pod: the resource version of the Secret with its key. A change restarts the archiver.
 pub(crate) const KEY_VERSION: &str = "quorate.io/key-version";
 /// On an archiver's pod: the resource versions of the Secrets with its credentials, as JSON. A change restarts the archiver.
+/// Until the first change, an archiver that an older operator has started has them on its Deployment.
 pub(crate) const CREDENTIAL_VERSIONS: &str = "quorate.io/credential-versions";
 /// On an archiver: an admission policy has refused its pod, or has made the root file system read-only. So the operator
 /// now gives the pod a read-only root, and an `emptyDir` for its temporary files.

@@ -46,6 +46,8 @@ pub(super) struct Form<'a> {
     pub(super) key_version: Option<&'a str>,
     /// The resource versions of its other Secrets. A change restarts the archiver too.
     pub(super) credentials: Option<&'a SecretVersions>,
+    /// Whether the archiver has a pod, and the target has not refused that pod's credentials.
+    pub(super) is_admitted: bool,
 }
 
 pub(super) fn pod_annotation<'a>(deployment: &'a Deployment, key: &str) -> Option<&'a String> {
@@ -97,11 +99,13 @@ pub(super) fn deployment(
     let JobSpec { mut template, .. } = job;
     template.metadata.get_or_insert_default().labels.get_or_insert_default().extend(labels.clone());
     let annotations = template.metadata.get_or_insert_default().annotations.get_or_insert_default();
-    annotations.extend(secret_annotations(schedule, cluster, found, form));
+    let mut versions = secret_annotations(schedule, cluster, found, form);
+    let mut notes = BTreeMap::from_iter(take_inherited_credentials(&mut versions, found, form));
+    annotations.extend(versions);
+    notes.extend(is_read_only.then(|| (READ_ONLY_ROOT.to_owned(), "true".to_owned())));
     let mut metadata = owned_by(schedule, &names::archiver(schedule));
     metadata.labels = Some(labels.clone());
-    metadata.annotations =
-        is_read_only.then(|| [(READ_ONLY_ROOT.to_owned(), "true".to_owned())].into());
+    metadata.annotations = (!notes.is_empty()).then_some(notes);
     let spec = DeploymentSpec {
         replicas: Some(1),
         revision_history_limit: Some(0),
@@ -131,6 +135,7 @@ fn secret_annotations(
     }
 
     let noted_versions: BTreeMap<String, String> = noted(CREDENTIAL_VERSIONS)
+        .or_else(|| Some(found?.annotations().get(CREDENTIAL_VERSIONS)?.as_str()))
         .and_then(|text| serde_json::from_str(text).ok())
         .unwrap_or_default();
     let with_version = |name: String| {
@@ -144,6 +149,25 @@ fn secret_annotations(
         annotations.insert(CREDENTIAL_VERSIONS.to_owned(), json!(versions).to_string());
     }
     annotations
+}
+
+/// Takes the versions of the credentials out of the pod's annotations, if they belong on the Deployment instead.
+///
+/// The pod of an older operator lacks that annotation, and adding it would restart every archiver at an upgrade. So the
+/// Deployment notes the versions until one changes. The Secret may also have changed before that first note, so a pod
+/// whose credentials are refused restarts once.
+fn take_inherited_credentials(
+    annotations: &mut BTreeMap<String, String>,
+    found: Option<&Deployment>,
+    form: Form,
+) -> Option<(String, String)> {
+    let inherited = found.filter(|found| pod_annotation(found, CREDENTIAL_VERSIONS).is_none())?;
+    let noted = inherited.annotations().get(CREDENTIAL_VERSIONS);
+    let has_changed = noted.is_some() && noted != annotations.get(CREDENTIAL_VERSIONS);
+    if has_changed || !form.is_admitted {
+        return None;
+    }
+    annotations.remove_entry(CREDENTIAL_VERSIONS)
 }
 
 /// Returns the Secret of the target, and the Secrets that the cluster's settings add to each Job.
@@ -280,6 +304,29 @@ mod tests {
             "--endpoints=https://demo.shop.svc:2379",
         ];
         assert_eq!(pod["containers"][0]["args"], json!(args));
+    }
+
+    #[test]
+    fn inherited_archiver_restarts_only_for_changed_or_refused_credentials() {
+        let mut schedule = schedule("uid");
+        let target = json!({"s3": {"bucket": "b", "credentialsSecretRef": {"name": "s3"}}});
+        schedule.spec.target = serde_json::from_value(target).unwrap();
+        let cluster = cluster("0.8.0", 1);
+        let next = |found: &Deployment, version: Option<&str>, is_admitted| {
+            let versions = SecretVersions([("s3".to_owned(), version.map(str::to_owned))].into());
+            let form = Form { credentials: Some(&versions), is_admitted, ..Form::default() };
+            deployment(&schedule, &cluster, Some(found), form)
+        };
+        let inherited = deployment(&schedule, &cluster, None, Form::default());
+        let noted = next(&inherited, Some("1"), true);
+        assert_eq!(noted.spec, inherited.spec);
+        assert_eq!(next(&noted, Some("1"), true), noted);
+        assert_eq!(next(&noted, None, true), noted);
+        for (version, is_admitted) in [("2", true), ("1", false)] {
+            let restarted = next(&noted, Some(version), is_admitted);
+            assert_ne!(restarted.spec, inherited.spec);
+            assert_eq!(next(&restarted, Some(version), true), restarted);
+        }
     }
 
     #[test]

@@ -158,6 +158,7 @@ fn run(
         guards_plaintext: guards_plaintext(draft, found, &location),
         key_version: key_version.as_deref(),
         credentials: Some(credentials),
+        is_admitted: pod.is_some_and(|pod| pod.fault != Some(Fault::Denied)),
     };
     // Invalid settings must not replace a pod that works.
     let mut refused = settings_error(cluster);
