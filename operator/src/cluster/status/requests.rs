@@ -367,8 +367,12 @@ mod tests {
             ("this", Phase::Failed, ABSENT),
             ("earlier", Phase::Complete, ABSENT),
         ] {
-            let status =
-                RestoreStatus { request: request.to_owned(), phase, message: String::new() };
+            let status = RestoreStatus {
+                request: request.to_owned(),
+                phase,
+                message: String::new(),
+                deadline: None,
+            };
             let found = Case::new(RESTORE, "this").after(|case| case.choice.restore = Some(status));
             assert_eq!(found, expected, "{request} {phase:?}");
         }
