@@ -112,7 +112,7 @@ impl Entry {
 pub(crate) struct Copies {
     /// The Secrets beside the cluster.
     pub(crate) by_name: BTreeMap<String, Known>,
-    /// Those of them that this pass has read itself.
+    /// The Secrets beside the cluster that this pass has read itself.
     pub(crate) fresh: BTreeSet<String>,
     /// The Secrets in other namespaces.
     pub(crate) exported: BTreeMap<Place, Known>,

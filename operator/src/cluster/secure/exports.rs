@@ -8,10 +8,10 @@
 //!   owns the Secret app-quorate  -------- data ------>  Secret app-quorate, with quorate.io/secret-for: db/app
 //! ```
 //!
-//! The other namespace belongs to somebody else, so the operator relies on nothing there:
+//! The other namespace belongs to another team, so the operator relies on nothing there:
 //!
 //! - The data flows one way. Renewals and CA rotations look only at the Secret beside the cluster, so an export that
-//!   fails holds up nothing, and an export that somebody resets costs no new certificate.
+//!   fails holds up nothing, and an export that a GitOps tool resets costs no new certificate.
 //! - The only write is a patch of the data, which creates nothing. It names the resource version that had the
 //!   annotation, so the API server refuses it once the annotation is gone.
 //! - The author of a user may have no rights in the other namespace. So the status does not tell a missing Secret from

@@ -39,7 +39,7 @@ impl Protection<'_> {
 
 /// Returns whether a user has got a certificate from the cluster that it names now. `secret` has its `secretName`.
 ///
-/// Either proof may be missing: a restored user has no status, and somebody may have deleted the Secret.
+/// Either proof may be missing: a restored user has no status, and an administrator may have deleted the Secret.
 pub(crate) fn has_certificate(user: &QuorateUser, secret: Option<&Secret>) -> bool {
     let cluster = Some(&user.spec.cluster_ref.name);
     let is_proof = |secret: &Secret| {
