@@ -89,7 +89,6 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
     };
     let health = health::describe(&Situation { plan: &described, ..situation });
     let operation = health::operation(&situation);
-    let requests = requests::next(inputs, old, health.is("Ready"));
 
     // Complete the conditions.
     let mut conditions = health.conditions;
@@ -123,8 +122,8 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
         refused_since: health::refused_since(&situation, operation.as_ref()),
         operation,
         security: inputs.security.clone(),
+        requests: requests::next(inputs, old, &conditions),
         conditions,
-        requests,
         template: subject.children.edits.status.clone(),
         restore: choice.restore.clone(),
         bootstrap,

@@ -7,6 +7,7 @@
 //! Some annotations vanish before their work is done: the operator removes `recover-quorum`, and Flux removes any. The
 //! list of pending requests remembers those.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt as _;
 
 use super::situation::Inputs;
@@ -65,7 +66,13 @@ pub(super) fn is_replacement_complete(old: &ClusterStatus, id: Option<Id>) -> bo
     id.is_some() && completed.and_then(|value| value.parse().ok()) == id
 }
 
-pub(super) fn next(inputs: &Inputs, old: &ClusterStatus, is_ready: bool) -> RequestsStatus {
+/// `conditions` are those of the new status.
+pub(super) fn next(
+    inputs: &Inputs,
+    old: &ClusterStatus,
+    conditions: &[Condition],
+) -> RequestsStatus {
+    let is_ready = conditions.iter().any(|found| found.type_ == "Ready" && found.status == "True");
     let mut completed = old.requests.completed.clone();
     // A recovery that proved needless leaves the cluster its ID. The next loss of the quorum needs the same value again.
     let observed = &inputs.seen.observed;
@@ -376,6 +383,18 @@ mod tests {
             let found = Case::new(RESTORE, "this").after(|case| case.choice.restore = Some(status));
             assert_eq!(found, expected, "{request} {phase:?}");
         }
+    }
+
+    #[test]
+    fn choice_counts_for_a_cluster_that_formed_while_it_was_withheld() {
+        let withheld = json!({
+            "type": WITHHELD, "status": "True", "reason": "", "message": "", "lastTransitionTime": Timestamp::UNIX_EPOCH,
+        });
+        let old = serde_json::from_value(json!({"conditions": [withheld]})).unwrap();
+        assert_eq!(
+            Case::new(START_FROM, "own/empty").after(|case| case.object.status = old),
+            COMPLETED
+        );
     }
 
     #[test]
