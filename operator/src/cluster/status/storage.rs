@@ -43,7 +43,8 @@ pub(super) fn old_class(cluster: &Cluster, children: &Children) -> Option<OldCla
     if children.is_class_untried(Some(desired)) {
         return Some(OldClass::Untried(format!(
             "the StorageClass {desired:?} may be mistyped, because no PVC of this cluster has a volume of that class; \
-             before you replace any of {pods}, add a member by raising `replicas`, and wait for Ready"
+             before you replace any of {pods}, add a member by raising `replicas`, which may need a spare node, \
+             and wait for Ready"
         )));
     }
     Some(OldClass::Changed(format!(
