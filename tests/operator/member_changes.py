@@ -100,8 +100,11 @@ class MemberChangeScenarios:
             until(20, "the pause is reported", lambda: conditions(name)["Progressing"]["reason"] == "Paused")
             kubectl("set", "env", f"sts/{name}", "DEBUG=1")
             says(name, "no longer paused")
+            kubectl("delete", "pod", f"{name}-0")
+            before = until(30, "a new pod exists", lambda: uids(name) != before and uids(name))
             patch(name, {"paused": False})
             until(15, "the edit is undone after the pause", lambda: template(name) == own)
+            says(name, f"created {name}-0 from an edited template")
 
             kubectl("rollout", "restart", f"sts/{name}")
             await_request(name, "restart", until(15, "the time is copied", lambda: get("qc", name)["metadata"]["annotations"].get("quorate.io/restart")))
@@ -165,7 +168,7 @@ class MemberChangeScenarios:
             check(kept == {former[f"{name}-0"]}, f"the members were {former}, and are {members(name)}")
 
     def awaited_requests(self: Any) -> None:
-        """`kubectl wait` returns only after an adoption, a CA rotation or a recovery is complete."""
+        """`kubectl wait` returns only after an adoption or a CA rotation is complete."""
         name = "requested"
         kept = cluster(name, 2, storage={"size": "100Mi"}, tls={"caOverlap": "0s"})
         apply(kept)
@@ -183,13 +186,16 @@ class MemberChangeScenarios:
             request(name, "rotate-ca", former)
             security = get("qc", name)["status"]["security"]
             check(security["peerCA"] != former and "rotation" not in security, f"the rotation is not complete: {security}")
+        finally:
+            kubectl("delete", "qc", name, "--ignore-not-found")
 
+    def awaited_recovery(self: Any) -> None:
+        """`kubectl wait` returns only after a recovery is complete, although the operator removes that annotation."""
+        with self.cluster("regained") as name:
             former = ready(name)["clusterID"]
-            kubectl("delete", f"pvc/data-{name}-1", f"pod/{name}-1", "--wait=false")
+            kubectl("delete", *(f"{kind}{name}-{ordinal}" for kind in ("pvc/data-", "pod/") for ordinal in (0, 2)), "--wait=false")
             says(name, "recover-quorum=")
             request(name, "recover-quorum", former)
             status = get("qc", name)["status"]
-            check(status["clusterID"] != former and status["readyMembers"] == 2, f"the recovery is not complete: {status}")
+            check(status["clusterID"] != former and status["readyMembers"] == 3, f"the recovery is not complete: {status}")
             check(not status["requests"].get("pending"), f"a request is left: {status['requests']}")
-        finally:
-            kubectl("delete", "qc", name, "--ignore-not-found")

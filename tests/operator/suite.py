@@ -789,7 +789,7 @@ GROUPS = [
     ["grow_first"],
     ["planned_work"],
     ["shrink_with_open_connections", "change_class"],
-    ["edited_template", "untried_class", "queued_replacement", "awaited_requests"],
+    ["edited_template", "untried_class", "queued_replacement", "awaited_requests", "awaited_recovery"],
     ["copy"],
     ["rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes"],
     ["unmountable", "unmountable_majority", "unrecoverable", "service_settings"],

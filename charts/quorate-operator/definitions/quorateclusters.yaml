@@ -4747,6 +4747,11 @@ spec:
               template:
                 description: The record by which the operator finds edits of the StatefulSet's pod template.
                 properties:
+                  editedRevisions:
+                    description: The revisions with an edit, while a pod may have them.
+                    items:
+                      type: string
+                    type: array
                   edits:
                     description: >-
                       The edits that the operator has undone. They are forgotten five minutes after
@@ -4771,16 +4776,20 @@ spec:
                     - undoneAt
                     type: object
                   returned:
+                    default: ""
                     description: >-
                       Hash of the template that the API server has returned for it, with defaults and
                       the changes of webhooks.
                     type: string
+                  revisions:
+                    description: The StatefulSet's revisions that were in use when the template last had no edit.
+                    items:
+                      type: string
+                    type: array
                   sent:
+                    default: ""
                     description: Hash of the template that the operator has last written.
                     type: string
-                required:
-                - returned
-                - sent
                 type: object
               version:
                 description: Lowest version of the members.

@@ -160,12 +160,19 @@ impl RequestsStatus {
     }
 }
 
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
 pub(crate) struct TemplateStatus {
     /// Hash of the template that the operator has last written.
     pub(crate) sent: String,
     /// Hash of the template that the API server has returned for it, with defaults and the changes of webhooks.
     pub(crate) returned: String,
+    /// The StatefulSet's revisions that were in use when the template last had no edit.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) revisions: Vec<String>,
+    /// The revisions with an edit, while a pod may have them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) edited_revisions: Vec<String>,
     /// The edits that the operator has undone. They are forgotten five minutes after the last one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) edits: Option<TemplateEdits>,

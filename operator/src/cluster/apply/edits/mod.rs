@@ -10,7 +10,9 @@ use kube::Api;
 use kube::api::PostParams;
 use kube::runtime::events::EventType;
 
-use self::rules::{Comparison, Edits, Remaining, changed_fields, compare, intended, undo_note};
+use self::rules::{
+    Comparison, Edits, Remaining, changed_fields, compare, intended, next_revision, undo_note,
+};
 use crate::api::reasons;
 use crate::cluster::state::Subject;
 use crate::context::Context;
@@ -19,16 +21,24 @@ use crate::objects::reason;
 /// Writes the intended template if that is due, and updates the children. It runs before the members are observed, so that
 /// the planner waits until Kubernetes has seen the write before it restarts a pod.
 pub(crate) async fn put_back(context: &Context, subject: &mut Subject, now: Timestamp) {
+    subject.children.edits = Edits::new(subject.object.status_or_default().template, now);
+    undo(context, subject, now).await;
+    subject.children.edits.find_edited_pods(&subject.children.pods);
+}
+
+async fn undo(context: &Context, subject: &mut Subject, now: Timestamp) {
     let Subject { object, children, cluster } = subject;
     let edits = &mut children.edits;
-    *edits = Edits::new(object.status_or_default().template, now);
     let Some(set) = children.set.as_mut().filter(|set| set.metadata.deletion_timestamp.is_none())
     else {
         return;
     };
     let intended = intended(&cluster.spec, set);
+    let revision = next_revision(set);
     let is_edited = match compare(set, &intended, edits.status.as_ref()) {
-        Comparison::Unchanged => return,
+        Comparison::Unchanged => {
+            return edits.note_own_revisions(&children.pods, revision.as_ref());
+        }
         Comparison::Unrecorded => false,
         Comparison::Edited => true,
     };
@@ -51,7 +61,10 @@ pub(crate) async fn put_back(context: &Context, subject: &mut Subject, now: Time
             undone.retain(|_| is_edited);
             edits.record(&intended, &returned, &undone, now);
             *set = returned;
-            if !undone.is_empty() {
+            if undone.is_empty() {
+                edits.note_own_revisions(&children.pods, next_revision(set).as_ref());
+            } else {
+                edits.note_edited_revisions(&children.pods, revision.as_ref());
                 let note = undo_note(cluster, &undone);
                 context.publish(object, EventType::Warning, reasons::TEMPLATE_EDITED, note).await;
             }

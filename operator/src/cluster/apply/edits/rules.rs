@@ -14,17 +14,20 @@
 //! If it is missing or describes another copy, the operator writes the copy once more, and notes the response.
 //!
 //! None of these writes restarts a pod, because the StatefulSet has the strategy `OnDelete`, and the hash label stays.
+//!
+//! A pod that Kubernetes has created from an edited template keeps the edit. The status names such a pod, which it knows
+//! by the StatefulSet's revision. The operator does not restart it, because a returning edit would cause a restart loop.
 
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::PodTemplateSpec;
+use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
 use serde_json::{Value, json};
 
-use crate::api::keys::{TEMPLATE_LABEL, WRITTEN_TEMPLATE};
+use crate::api::keys::{RESTART, TEMPLATE_LABEL, WRITTEN_TEMPLATE};
 use crate::api::v1alpha1::{ClusterSpec, TemplateEdits, TemplateStatus};
 use crate::cluster::desired::{Cluster, RESTARTED_AT};
 use crate::values::hash;
@@ -36,6 +39,8 @@ const PROMPT_RETURNS_MAX: i32 = 3;
 const PAUSE: SignedDuration = SignedDuration::from_secs(30);
 /// The most fields that the status lists.
 const FIELDS_MAX: usize = 16;
+/// The label in which Kubernetes notes from which revision of the template it has created a pod.
+pub(super) const REVISION_LABEL: &str = "controller-revision-hash";
 
 /// The state of the pod template after [`put_back`](super::put_back).
 #[derive(Clone, Debug, Default)]
@@ -44,6 +49,8 @@ pub(crate) struct Edits {
     pub(crate) status: Option<TemplateStatus>,
     /// Why the template still has an edit, if it has one.
     pub(crate) remaining: Option<Remaining>,
+    /// The names of the pods that have got an edit.
+    edited_pods: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,7 +76,7 @@ pub(super) enum Comparison {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EditReport {
     pub(crate) message: String,
-    /// Whether the next pod may get the edit against the owner's will, which ends `Ready`.
+    /// Whether a pod has the edit, or may get it against the owner's will, which ends `Ready`.
     pub(crate) is_problem: bool,
 }
 
@@ -158,10 +165,23 @@ pub(super) fn changed_fields(before: &PodTemplateSpec, after: &PodTemplateSpec) 
     found
 }
 
+/// Returns the revision that the next pod gets, once Kubernetes has seen the present template.
+pub(super) fn next_revision(set: &StatefulSet) -> Option<String> {
+    let status = set.status.as_ref()?;
+    status.update_revision.clone().filter(|_| status.observed_generation == set.metadata.generation)
+}
+
+fn revisions_of(pods: &[Pod]) -> impl Iterator<Item = &String> {
+    pods.iter().filter_map(|pod| pod.labels().get(REVISION_LABEL))
+}
+
 /// Says that a user's edit was undone, and what to do instead.
+///
+/// The copy may itself have an edit from the time of release 0.8, which the user has just tried to correct.
 pub(super) fn undo_note(cluster: &Cluster, fields: &[String]) -> String {
     format!(
-        "undid an edit of {} in the pod template of the StatefulSet {}; change the QuorateCluster instead",
+        "undid an edit of {} in the pod template of the StatefulSet {}; change the QuorateCluster instead, or set its \
+         annotation {RESTART} to build the template anew from its spec",
         fields.join(", "),
         cluster.name
     )
@@ -173,7 +193,7 @@ impl Edits {
         if let Some(status) = &mut status {
             status.edits.take_if(|edits| now.duration_since(edits.undone_at.0).abs() >= MEMORY);
         }
-        Self { status, remaining: None }
+        Self { status, ..Self::default() }
     }
 
     fn recent(&self) -> Option<&TemplateEdits> {
@@ -196,29 +216,81 @@ impl Edits {
         undone: &[String],
         now: Timestamp,
     ) {
-        let mut edits = self.status.take().and_then(|status| status.edits);
-        if !undone.is_empty() {
-            let (mut fields, returns) =
-                edits.map(|edits| (edits.fields, edits.returns)).unwrap_or_default();
-            // A controller that invents a new key each time must be slowed down too.
-            let has_returned =
-                fields.len() >= FIELDS_MAX || undone.iter().all(|field| fields.contains(field));
-            fields.extend_from_slice(undone);
-            edits = Some(TemplateEdits {
-                fields: BTreeSet::from_iter(fields).into_iter().take(FIELDS_MAX).collect(),
-                returns: returns.saturating_add(has_returned.into()),
-                undone_at: Time(now),
-            });
+        let status = self.status.get_or_insert_default();
+        status.sent = template_hash(sent);
+        status.returned = template_hash(returned);
+        if undone.is_empty() {
+            return;
         }
-        self.status = Some(TemplateStatus {
-            sent: template_hash(sent),
-            returned: template_hash(returned),
-            edits,
+        let (mut fields, returns) =
+            status.edits.take().map(|edits| (edits.fields, edits.returns)).unwrap_or_default();
+        // A controller that invents a new key each time must be slowed down too.
+        let has_returned =
+            fields.len() >= FIELDS_MAX || undone.iter().all(|field| fields.contains(field));
+        fields.extend_from_slice(undone);
+        status.edits = Some(TemplateEdits {
+            fields: BTreeSet::from_iter(fields).into_iter().take(FIELDS_MAX).collect(),
+            returns: returns.saturating_add(has_returned.into()),
+            undone_at: Time(now),
         });
     }
 
-    /// Describes an edit that remains, or that has returned within the last minutes.
+    /// Notes the revisions in use while the template has no edit. `next` is the revision of that template.
+    pub(super) fn note_own_revisions(&mut self, pods: &[Pod], next: Option<&String>) {
+        let Some(status) = &mut self.status else { return };
+        // Kubernetes may still create a pod from an edit for a moment after the undo.
+        let may_get_pod = status.edits.is_some();
+        status.edited_revisions.retain(|edited| {
+            Some(edited) != next && (may_get_pod || revisions_of(pods).any(|used| used == edited))
+        });
+        let own =
+            revisions_of(pods).chain(next).filter(|used| !status.edited_revisions.contains(used));
+        status.revisions = BTreeSet::from_iter(own).into_iter().cloned().collect();
+    }
+
+    /// Notes the revisions that have come into use since the template last had no edit. There may be several, if a user
+    /// has made several edits while the operator was down. `next` is the revision of the last edit.
+    pub(super) fn note_edited_revisions(&mut self, pods: &[Pod], next: Option<&String>) {
+        let Some(status) = self.status.as_mut().filter(|status| !status.revisions.is_empty())
+        else {
+            return;
+        };
+        // Only the revisions of pods stay, so that returning edits cannot fill the list.
+        let edited = revisions_of(pods).chain(next).filter(|used| !status.revisions.contains(used));
+        status.edited_revisions = BTreeSet::from_iter(edited).into_iter().cloned().collect();
+    }
+
+    pub(super) fn find_edited_pods(&mut self, pods: &[Pod]) {
+        let Some(status) = &self.status else { return };
+        let has_edit = |pod: &&Pod| {
+            let revision = pod.labels().get(REVISION_LABEL);
+            pod.metadata.deletion_timestamp.is_none()
+                && revision.is_some_and(|revision| status.edited_revisions.contains(revision))
+        };
+        self.edited_pods = pods.iter().filter(has_edit).map(Pod::name_any).collect();
+    }
+
+    /// Describes the edits in the template and in the pods.
     pub(crate) fn report(&self, cluster: &Cluster, now: Timestamp) -> Option<EditReport> {
+        let of_template = self.template_report(cluster, now);
+        if self.edited_pods.is_empty() {
+            return of_template;
+        }
+        let Cluster { name, namespace, .. } = cluster;
+        let of_pods = format!(
+            "Kubernetes has created {} from an edited template; to apply the spec, restart the members by `kubectl -n \
+             {namespace} annotate qc {name} --overwrite {RESTART}=$(date +%s)`",
+            self.edited_pods.join(", ")
+        );
+        let message = match of_template {
+            Some(report) => format!("{}; {of_pods}", report.message),
+            None => of_pods,
+        };
+        Some(EditReport { message, is_problem: true })
+    }
+
+    /// Describes an edit that remains, or that has returned within the last minutes.
+    fn template_report(&self, cluster: &Cluster, now: Timestamp) -> Option<EditReport> {
         let template = format!("the pod template of the StatefulSet {}", cluster.name);
         let (message, is_problem) = match &self.remaining {
             Some(Remaining::Held) => (

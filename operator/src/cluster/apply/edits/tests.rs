@@ -7,7 +7,7 @@ use kube::Client;
 use kube::client::Body;
 use serde_json::{Value, json};
 
-use super::rules::{EditReport, note_written};
+use super::rules::{EditReport, REVISION_LABEL, note_written};
 use super::*;
 use crate::api::keys::{TEMPLATE_LABEL, WRITTEN_TEMPLATE};
 use crate::api::v1alpha1::QuorateCluster;
@@ -53,6 +53,8 @@ impl Server {
 struct Case {
     server: Arc<Mutex<Server>>,
     object: QuorateCluster,
+    /// The revision from which the only pod was created.
+    revision: &'static str,
 }
 
 impl Case {
@@ -60,7 +62,7 @@ impl Case {
     async fn new() -> Self {
         let mut set = stateful_set(&validate(&object(), Limits::default()), 3, 0);
         note_written(&mut set);
-        let mut case = Self { server: Arc::default(), object: object() };
+        let mut case = Self { server: Arc::default(), object: object(), revision: "own" };
         case.server().store(set);
         case.reconcile(0).await;
         case
@@ -95,9 +97,12 @@ impl Case {
             }
         });
         let set = serde_json::from_value(self.server().set.clone()).unwrap();
+        let pod =
+            json!({"metadata": {"name": "demo-0", "labels": {REVISION_LABEL: self.revision}}});
+        let pods = vec![serde_json::from_value(pod).unwrap()];
         let mut subject = Subject {
             object: self.object.clone(),
-            children: Children { set, ..Children::default() },
+            children: Children { set, pods, ..Children::default() },
             cluster: validate(&self.object, Limits::default()),
         };
         let now = Timestamp::from_second(second).unwrap();
@@ -234,4 +239,19 @@ async fn remaining_edit_is_reported_until_it_is_undone() {
     case.server().refuses = false;
     case.settle().await;
     assert_eq!(case.template(), own);
+}
+
+#[tokio::test]
+async fn pod_with_an_edit_is_reported_until_it_is_replaced() {
+    let mut case = Case::new().await;
+    // The operator is down meanwhile.
+    case.set_image();
+    case.revision = "edited";
+    for second in [1, 2, 1000] {
+        let report = case.reconcile(second).await.unwrap();
+        assert!(report.is_problem && report.message.contains("created demo-0 from"), "{report:?}");
+    }
+    case.revision = "restarted";
+    case.settle().await;
+    assert_eq!(case.object.status_or_default().template.unwrap().edited_revisions, [""; 0]);
 }
