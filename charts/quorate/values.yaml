@@ -29,7 +29,8 @@ backup: {}
 # With `backup`, a new cluster starts from its newest backup in that target, and empty only if there is none.
 # To choose by hand if the target has backups:
 # bootstrap: {fromNewest: false}
-# To start from any snapshot in that target, by its file name without `.db`:
+# To start from any snapshot in that target, by its file name without `.db`, use the line below.
+# Remove this after the start, because `backup.target` cannot change while it stays.
 # bootstrap: {fromBackup: {snapshot: {name: rehearsal-1f0c9a3e}}}
 
 # Default: the image of the operator when the cluster is made.

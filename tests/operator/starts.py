@@ -65,6 +65,12 @@ def save(name: str, color: str) -> str:
     return snapshot_in(output)
 
 
+def delete_backups(name: str) -> None:
+    for backup in get("qb")["items"]:
+        if backup["spec"]["clusterRef"]["name"] == name:
+            kubectl("delete", "qb", backup["metadata"]["name"])
+
+
 def snapshot_in(output: str) -> str:
     found = re.findall(r"/([^/ ]+)\.db$", output, re.MULTILINE)
     check(len(found) == 1, f"no location in: {output}")
@@ -188,6 +194,8 @@ class StartScenarios:
                 apply(cluster(name, 1))
                 until(60, "the first member may form an empty cluster", lambda: uids(name))
                 apply(schedule)
+            # The scheduler would try this pod again only after five minutes.
+            kubectl("delete", "pod", f"{name}-0")
             message = show(reported(name, IN_DOUBT))
             check(f"service/{name}\n" not in kubectl("get", "services", "-o", "name"), "the empty cluster has a Service")
             check(conditions(name)["Available"]["status"] == "False", f"the cluster has {conditions(name)}")
@@ -200,21 +208,23 @@ class StartScenarios:
             serves(name, "")
 
     def outdated_backup(self: Any) -> None:
-        """A `fromBackup` has stayed in Git. The lost cluster waits for a choice, but a clone starts."""
+        """A `fromBackup` has stayed in Git. The lost cluster waits for a choice, also with another target. A clone starts."""
         name = "stale"
         target = self.target(name)
         with contextlib.ExitStack() as undo:
             undo.callback(lose, name)
             with self.cluster(name, 1):
+                elsewhere = self.save(name)
+                undo.callback(delete_backups, name)
                 apply(manifest("QuorateBackupSchedule", name, name, schedule=NEVER, target=target))
                 undo.callback(kubectl, "delete", "qbs", name)
                 bootstrap = {"fromBackup": {"snapshot": {"name": save(name, "red"), "target": target}}}
                 newer = save(name, "green")
             undo.callback(lose, "stale-clone")
             apply(cluster("stale-clone", 1, bootstrap=bootstrap))
-            for words, color in [(newer, "green"), ("accept-bootstrap", "red")]:
+            for source, words, color in [(bootstrap, newer, "green"), (elsewhere, newer, "green"), (bootstrap, "accept-", "red")]:
                 lose(name)
-                apply(cluster(name, 1, bootstrap=bootstrap))
+                apply(cluster(name, 1, bootstrap=source))
                 choose(waits(name), words)
                 serves(name, color)
             serves("stale-clone", "red")
@@ -234,6 +244,8 @@ class StartScenarios:
             check("deadline" in ready(name)["restore"], f"the status has {ready(name)['restore']}")
             past = json.dumps({"status": {"restore": {"deadline": "2020-01-01T00:00:00Z"}}})
             kubectl("patch", "qc", name, "--subresource=status", "--type=merge", "-p", past)
+            # The operator expects no other writer of the status, so it reads that only after a change of the object.
+            kubectl("annotate", "qc", name, "example.com/changed=yes")
             until(30, "the request fails", lambda: ready(name)["restore"]["phase"] == "Failed")
             check(warning not in kubectl("get", "qc", name), "the warning outlasts the request")
 
@@ -281,7 +293,7 @@ class StartScenarios:
         values = values_of(self.target(name))
         changes = {"demo": name, "shop": NAMESPACE, "staging": site, "store": site}
         with contextlib.ExitStack() as undo:
-            undo.callback(kubectl, "delete", "qb", f"--field-selector=spec.clusterRef.name={name}")
+            undo.callback(delete_backups, name)
             undo.callback(uninstall, name)
             install(name, values)
             ready(name)

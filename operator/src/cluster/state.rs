@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::jiff::Timestamp;
-use quorate_proto::jobs::Warning;
+use quorate_proto::jobs::{Report, Warning};
 
 use super::apply::forecast::rules::Forecast;
 use super::apply::slow_disks::SlowDisks;
@@ -87,6 +87,10 @@ pub(crate) struct Start {
     pub(crate) has_auth: bool,
     /// The Job's warning that the target has a newer backup.
     pub(crate) newer_backup: Option<Warning>,
+    /// The report of a successful Job of `bootstrap.fromBackup`, unless its pod is gone.
+    pub(crate) restore_report: Option<Report>,
+    /// Whether that Job has restored a time or a revision.
+    pub(crate) restores_moment: bool,
     pub(crate) bootstrap: Bootstrap,
     /// The target of `bootstrap.fromNewest`, or the target in which a user has chosen a backup.
     pub(crate) newest: Option<FromNewest>,

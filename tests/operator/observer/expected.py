@@ -170,9 +170,9 @@ EXPECTED: dict[str, Expected] = {
     "namesake": {"namesake*": {"BackupFailed"}},
     "new_credentials": {"rekeyed": SCHEDULE},
     "move_and_clone": {"mover": NONE},
-    # The schedule outlives its cluster.
+    # A schedule warns while its cluster is missing, or waits for a choice.
     "no_bootstrap": {"unasked": SCHEDULE | {"BootstrapInDoubt"}},
-    "other_namespace": {"homonym": {"BootstrapInDoubt"}},
+    "other_namespace": {"homonym": SCHEDULE | {"BootstrapInDoubt"}},
     "outdated_backup": {"stale": SCHEDULE | {"BootstrapInDoubt"}, "stale-clone": NONE},
     "old_bootstrap": {"dated": {"NewerBackup"}},
     "plugin": {"daily": SCHEDULE},

@@ -28,7 +28,10 @@ async fn write(client: &Client, subject: &Subject, due: &SearchJobs) -> kube::Re
     for from in due.missing.iter().filter(|_| !cluster.desired.is_refused) {
         let mut job = jobs::searching(cluster, object, from);
         let spec = job.spec.get_or_insert_default();
-        name_namesakes(client, cluster, spec).await;
+        // The user of `fromBackup` has named a source, which may well be a namesake's backup.
+        if cluster.spec.bootstrap.from_backup.is_none() {
+            name_namesakes(client, cluster, spec).await;
+        }
         join_archiver(client, &cluster.namespace, &from.target, spec).await?;
         api.create(&PostParams::default(), &object.spec.common_metadata.added_to(&job)).await?;
     }

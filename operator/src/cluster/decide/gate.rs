@@ -6,7 +6,7 @@
 //! | the manifest has | evidence | the user's choices |
 //! |---|---|---|
 //! | no `bootstrap`, but a schedule | a [search](super::search) of the schedule's target | a backup, or `empty` |
-//! | `bootstrap.fromBackup` | the restore Job's warning of a newer backup | another source, or `accept-bootstrap` |
+//! | `bootstrap.fromBackup` | the restore Job's warning of a newer backup, or a search | another source, or `accept-bootstrap` |
 //!
 //! Normally no member starts meanwhile. But `kubectl apply` creates one object after the other, so the operator may see a
 //! schedule only after it has let the first member form a cluster. The members then run, but get no client Service.
@@ -17,7 +17,7 @@
 //! on that PVC. The restore Job has succeeded, and it refuses a PVC with data, so the PVC has only a copy of a backup.
 //! And the user has named another source. The next Job starts only once the PVC and the former Job are gone.
 
-use quorate_proto::jobs::{Report, WarningKind};
+use quorate_proto::jobs::Warning;
 
 use super::bootstrap::{choosing, inert, is_new, is_printable};
 use super::step::{Plan, Step};
@@ -67,24 +67,14 @@ impl Withheld {
         Some(Self { cause, message: found.message.clone() })
     }
 
-    /// Returns the reason to wait if a Job of `bootstrap.fromBackup` has passed over a newer backup of this cluster.
-    pub(crate) fn after_restore(cluster: &Cluster, report: &Report) -> Option<Self> {
-        let Cluster { name, namespace, uid, .. } = cluster;
-        let mut warnings = report.warnings.iter().filter(|_| !report.findings.may_be_unrelated);
-        let warning = warnings.find(|warning| warning.kind == WarningKind::NewerBackup)?;
-        let mut message = format!(
-            "bootstrap.fromBackup names old data, because {}; to start from the newest backup, replace fromBackup by \
-             fromNewest",
-            inert(&warning.message)
-        );
+    /// Returns the reason to wait for the warning that a Job of `bootstrap.fromBackup` has passed over a newer backup.
+    pub(crate) fn after_restore(cluster: &Cluster, warning: &Warning) -> Self {
+        let mut message =
+            format!("bootstrap.fromBackup names old data, because {}", inert(&warning.message));
         if let Some(id) = warning.snapshot.as_deref().filter(|id| is_printable(id)) {
-            message += &format!(", or run `{}`", choosing(cluster, id));
+            message += &format!("; to start from that backup, run `{}`", choosing(cluster, id));
         }
-        message += &format!(
-            "; to start from the old data, run `kubectl -n {namespace} annotate qc {name} --overwrite \
-             {ACCEPT_BOOTSTRAP}={uid}`"
-        );
-        Some(Self { cause: Cause::OutdatedBackup, message })
+        Self { cause: Cause::OutdatedBackup, message: format!("{message}; {}", accepting(cluster)) }
     }
 
     pub(crate) fn wait(&self) -> Wait {
@@ -95,6 +85,14 @@ impl Withheld {
         };
         Wait::Bootstrapping { phase, message: self.message.clone() }
     }
+}
+
+/// Describes the choices of a cluster with `fromBackup`, besides that of a single other backup.
+pub(super) fn accepting(Cluster { name, namespace, uid, .. }: &Cluster) -> String {
+    format!(
+        "fromBackup cannot be edited, but you can replace it by fromNewest; to start from its data, run `kubectl -n \
+         {namespace} annotate qc {name} --overwrite {ACCEPT_BOOTSTRAP}={uid}`"
+    )
 }
 
 /// The default lets a cluster start and serve.
@@ -111,9 +109,8 @@ impl Gate {
     pub(crate) fn amend(&self, plan: Plan, desired: &DesiredMembers, observed: &Observed) -> Plan {
         let Some(withheld) = &self.withheld else { return plan };
         let is_filled = is_new(observed) && observed.restore == Some(Restore::Done);
-        let is_outdated = withheld.cause == Cause::OutdatedBackup && is_filled;
         match plan {
-            Plan::Do(Step::CreateSet { .. }) if is_outdated => match observed.claims.get(&0) {
+            Plan::Do(Step::CreateSet { .. }) if is_filled => match observed.claims.get(&0) {
                 Some(claim) if self.has_other_source => {
                     Plan::Do(Step::DiscardRestore { uid: claim.uid.clone() })
                 }

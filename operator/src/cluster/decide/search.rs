@@ -1,4 +1,4 @@
-//! Decides, without I/O, whether a new cluster without `bootstrap` may serve empty beside its schedules.
+//! Decides, without I/O, whether a new cluster without `fromNewest` may serve beside the backups of its schedules.
 //!
 //! A *search* is a Job that runs `quorate snapshot resume --dry-run` in the target of a schedule. It writes nothing, and
 //! needs no PVC of a member. Only if each search has succeeded without a backup does the [gate](super::gate) open by
@@ -12,7 +12,7 @@ use super::bootstrap::{
     AttemptState, DOUBT_PAUSE_MAX, DRY_RUN_FLAG, RETRY_PAUSE, choosing, describe, inert,
     is_printable, is_unknown_flag, place,
 };
-use super::gate::{Cause, Withheld};
+use super::gate::{Cause, Withheld, accepting};
 use crate::api::v1alpha1::FromNewest;
 use crate::cluster::desired::Cluster;
 use crate::values::quote;
@@ -23,6 +23,40 @@ pub(crate) struct Search {
     pub(crate) from: FromNewest,
     /// Absent while the search has no Job.
     pub(crate) state: Option<AttemptState>,
+}
+
+/// The data that a new cluster would serve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FirstData {
+    /// No member has started, and the cluster has no `bootstrap`.
+    Empty,
+    /// The members have an empty store, so only a restore under the same name can fill it.
+    Formed,
+    /// A Job of `fromBackup` has filled the first PVC.
+    Restored,
+}
+
+impl FirstData {
+    /// Describes how a user starts the cluster with this data anyway.
+    fn accepting(self, cluster: &Cluster) -> String {
+        match self {
+            Self::Restored => accepting(cluster),
+            Self::Empty | Self::Formed => {
+                format!("to start without any keys, run `{}`", choosing(cluster, EMPTY_CHOICE))
+            }
+        }
+    }
+
+    /// Returns the command that replaces this data by a backup.
+    fn replacing(self, cluster: &Cluster, id: &str) -> String {
+        let Cluster { name, namespace, .. } = cluster;
+        match self {
+            Self::Formed => {
+                format!("kubectl quorate restore {name} -n {namespace} --id={}", quote(id))
+            }
+            Self::Empty | Self::Restored => choosing(cluster, id),
+        }
+    }
 }
 
 /// The meaning of a search's state.
@@ -55,6 +89,17 @@ impl Search {
         }
     }
 
+    pub(crate) fn has_backups(&self) -> bool {
+        matches!(self.finding(), Finding::Backups(_))
+    }
+
+    /// Returns whether the snapshot or the archive with this name is the only candidate that the search has found.
+    pub(crate) fn has_only(&self, name: &str) -> bool {
+        let Finding::Backups(report) = self.finding() else { return false };
+        let [id] = candidates(report).collect::<Vec<_>>()[..] else { return false };
+        id.strip_prefix(name).is_some_and(|rest| rest == ".db" || rest.starts_with('@'))
+    }
+
     /// Returns whether the operator should delete the Job, so that a later reconcile searches again.
     pub(crate) fn is_due(&self, now: Timestamp) -> bool {
         let age = match &self.state {
@@ -70,7 +115,7 @@ impl Search {
         }
     }
 
-    fn withheld(&self, cluster: &Cluster, has_formed: bool) -> Option<Withheld> {
+    fn withheld(&self, cluster: &Cluster, first: FirstData) -> Option<Withheld> {
         let target = place(&self.from.target);
         let searching = format!("a Job searches {target} for backups of this cluster");
         let (cause, text) = match self.finding() {
@@ -84,33 +129,30 @@ impl Search {
             Finding::Failure(report) => {
                 let text = format!(
                     "{target} may have backups of this cluster, but the search has failed: {}; the operator tries again \
-                     every minute",
-                    words(report)
+                     every minute; to start from an ID of `kubectl quorate backups {} -n {}`, run `{}`",
+                    words(report),
+                    cluster.name,
+                    cluster.namespace,
+                    first.replacing(cluster, "ID")
                 );
                 (Cause::SearchFailed, text)
             }
             Finding::Backups(report) => {
-                (Cause::BackupsFound, offers(cluster, &target, report, has_formed))
+                (Cause::BackupsFound, offers(cluster, &target, report, first))
             }
         };
-        let empty = choosing(cluster, EMPTY_CHOICE);
-        Some(Withheld {
-            cause,
-            message: format!("{text}; to start without any keys, run `{empty}`"),
-        })
+        Some(Withheld { cause, message: format!("{text}; {}", first.accepting(cluster)) })
     }
 }
 
-/// Returns why a cluster may not serve empty. `reported` is the previous result.
-///
-/// A cluster that `has_formed` has members with an empty store, so only a restore under the same name can fill it.
+/// Returns why a cluster may not serve its `first` data. `reported` is the previous result.
 pub(crate) fn withheld(
     cluster: &Cluster,
     searches: &[Search],
     reported: Option<Withheld>,
-    has_formed: bool,
+    first: FirstData,
 ) -> Option<Withheld> {
-    let results = searches.iter().filter_map(|search| search.withheld(cluster, has_formed));
+    let results = searches.iter().filter_map(|search| search.withheld(cluster, first));
     let found = results.max_by_key(|withheld| withheld.cause);
     let is_repeated =
         searches.iter().all(|search| !matches!(search.finding(), Finding::Pending(Some(_))));
@@ -118,9 +160,8 @@ pub(crate) fn withheld(
         // The backups do not go with their schedule, which a tool may only be replacing.
         (None, Some(reported)) if searches.is_empty() && reported.cause == Cause::BackupsFound => {
             let message = format!(
-                "a schedule that is now deleted had backups of this cluster; apply it again, or, to start without any \
-                 keys, run `{}`",
-                choosing(cluster, EMPTY_CHOICE)
+                "a schedule that is now deleted had backups of this cluster; apply it again; {}",
+                first.accepting(cluster)
             );
             Some(Withheld { message, ..reported })
         }
@@ -153,19 +194,22 @@ fn words(report: &Report) -> String {
 }
 
 /// Describes the backups that a search has found, each with the command that starts from it.
-fn offers(cluster: &Cluster, target: &str, report: &Report, has_formed: bool) -> String {
-    let Cluster { name, namespace, .. } = cluster;
-    let mut text = match report.fault {
-        None => format!("the cluster has no bootstrap, but {target} has its backups"),
-        Some(_) => format!("the cluster has no bootstrap, and may have backups: {}", words(report)),
+fn offers(cluster: &Cluster, target: &str, report: &Report, first: FirstData) -> String {
+    let problem = match first {
+        FirstData::Restored => {
+            "bootstrap.fromBackup names old data, unless it is newer than all backups"
+        }
+        FirstData::Empty | FirstData::Formed => {
+            "the cluster has no bootstrap, but may have backups"
+        }
     };
+    let mut text = format!("{problem} in {target}");
+    if report.fault.is_some() {
+        text += &format!(": {}", words(report));
+    }
     for id in candidates(report).filter(|id| is_printable(id)) {
         let backup = report.state_of(id).map_or_else(|| id.to_owned(), describe);
-        let command = match has_formed {
-            true => format!("kubectl quorate restore {name} -n {namespace} --id={}", quote(id)),
-            false => choosing(cluster, id),
-        };
-        text += &format!("; to start from {backup}, run `{command}`");
+        text += &format!("; to start from {backup}, run `{}`", first.replacing(cluster, id));
     }
     text
 }
@@ -174,6 +218,7 @@ fn offers(cluster: &Cluster, target: &str, report: &Report, has_formed: bool) ->
 mod tests {
     use serde_json::json;
 
+    use super::FirstData::{Empty, Formed, Restored};
     use super::*;
     use crate::cluster::manifests::tests::object;
     use crate::cluster::prepare::validate::{Limits, validate};
@@ -199,8 +244,8 @@ mod tests {
         reports.iter().enumerate().map(search).collect()
     }
 
-    fn result(reports: &[&str], reported: Option<Withheld>, has_formed: bool) -> Option<Withheld> {
-        withheld(&validate(&object(), Limits::default()), &searches(reports), reported, has_formed)
+    fn result(reports: &[&str], reported: Option<Withheld>, first: FirstData) -> Option<Withheld> {
+        withheld(&validate(&object(), Limits::default()), &searches(reports), reported, first)
     }
 
     #[test]
@@ -214,25 +259,38 @@ mod tests {
             (&[DOUBT], Some(Cause::BackupsFound)),
             (&[FOUND, DENIED, RUNNING], Some(Cause::BackupsFound)),
         ] {
-            assert_eq!(result(reports, None, false).map(|it| it.cause), expected, "{reports:?}");
+            assert_eq!(result(reports, None, Empty).map(|it| it.cause), expected, "{reports:?}");
         }
     }
 
     #[test]
     fn result_outlasts_a_retry_but_not_its_cause() {
-        let failed = result(&[DENIED], None, false);
-        assert_eq!(result(&[RUNNING], failed.clone(), false), failed);
-        assert_eq!(result(&[NOTHING], failed.clone(), false), None);
-        assert_eq!(result(&[], failed, false), None);
-        let found = result(&[FOUND], None, false);
-        assert!(result(&[], found, false).unwrap().message.contains("now deleted"));
+        let failed = result(&[DENIED], None, Empty);
+        assert_eq!(result(&[RUNNING], failed.clone(), Empty), failed);
+        assert_eq!(result(&[NOTHING], failed.clone(), Empty), None);
+        assert_eq!(result(&[], failed, Empty), None);
+        let found = result(&[FOUND], None, Empty);
+        assert!(result(&[], found, Empty).unwrap().message.contains("now deleted"));
     }
 
     #[test]
     fn formed_cluster_gets_the_command_of_a_restore() {
-        let message = |has_formed| result(&[DOUBT], None, has_formed).unwrap().message;
-        assert!(message(false).contains("/c.db`") && message(true).contains("--id=c.db`"));
-        assert!(message(false).ends_with("/empty`") && message(true).ends_with("/empty`"));
+        let message = |first| result(&[DOUBT], None, first).unwrap().message;
+        assert!(message(Empty).contains("/c.db`") && message(Formed).contains("--id=c.db`"));
+        assert!(message(Empty).ends_with("/empty`") && message(Formed).ends_with("/empty`"));
+    }
+
+    #[test]
+    fn restored_backup_is_no_reason_to_wait_for_itself() {
+        let archive = r#"{"report": 1, "source": "a@1f"}"#;
+        let searches = searches(&[FOUND, archive, DOUBT, NOTHING]);
+        for (name, expected) in
+            [("a", [true, true, false, false]), ("b", [false; 4]), ("", [false; 4])]
+        {
+            assert_eq!(Vec::from_iter(searches.iter().map(|it| it.has_only(name))), expected);
+        }
+        let message = result(&[FOUND], None, Restored).unwrap().message;
+        assert!(message.contains("/a.db`") && message.contains("accept-bootstrap"), "{message}");
     }
 
     #[test]

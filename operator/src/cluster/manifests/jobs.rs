@@ -70,6 +70,8 @@ pub(crate) fn restoring(
     };
     let mut spec = filling(cluster, object, store, into.location(store.target, backup), &into);
     name_owner(&mut spec, cluster);
+    // The cluster may wait for a choice for days, and only this Job shows what its PVC holds.
+    spec.ttl_seconds_after_finished = None;
     let mut metadata = cluster.metadata(&cluster.restore_name());
     // Selectors find the members' pods by the cluster's labels, so the Job must not have those labels.
     metadata.labels = Some(BTreeMap::new());

@@ -1,6 +1,4 @@
-//! Reads the schedules of a new cluster without `bootstrap`, and the Jobs that [search](search) their targets.
-
-use std::collections::BTreeMap;
+//! Reads the schedules of a new cluster without `fromNewest`, and the Jobs that [search](search) their targets.
 
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::jiff::Timestamp;
@@ -14,108 +12,188 @@ use crate::api::v1alpha1::{FromNewest, QuorateBackupSchedule};
 use crate::backup::Outcome;
 use crate::cluster::decide::bootstrap;
 use crate::cluster::decide::gate::{Cause, WITHHELD, Withheld};
-use crate::cluster::decide::search::{self, Search};
+use crate::cluster::decide::search::{self, FirstData, Search};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::jobs;
 use crate::cluster::observed::Observed;
 use crate::cluster::state::{Start, Subject};
 use crate::objects::{Find as _, belongs_to, find_for_cluster};
 
-/// Sets `start.searches`, and either `start.gate` or the source of a user's choice. A cluster that has served needs no
-/// request to Kubernetes.
-pub(super) async fn read(
-    client: &Client,
-    subject: &Subject,
-    observed: &Observed,
-    start: &mut Start,
-) -> kube::Result<()> {
-    let Subject { object, cluster, .. } = subject;
-    let status = object.status_or_default();
-    let reported = Withheld::reported(&status).filter(|it| it.cause != Cause::OutdatedBackup);
-    let choice = bootstrap::choice(object.annotations().get(START_FROM), &cluster.uid);
-    let has_attempt = start.bootstrap.reported.is_some();
-    let has_formed = !bootstrap::is_new(observed) || observed.seed_exists;
-    let is_accepted = choice == Some(EMPTY_CHOICE) && !has_attempt;
-    let is_open = !is_accepted && is_unserved(subject, observed, has_attempt, reported.is_some());
-    let targets = if is_open { read_targets(client, cluster).await? } else { BTreeMap::new() };
+/// The search Jobs of a cluster. Each call of [`Searches::read`] claims the Jobs that are still needed.
+pub(super) struct Searches<'a> {
+    client: &'a Client,
+    subject: &'a Subject,
+    /// `None` until a request has listed the Jobs.
+    all: Option<Vec<Job>>,
+    /// The names of the Jobs that are still needed.
+    claimed: Vec<String>,
+}
 
-    // Read the Job of each target. Any other Job is left from an ended search, or from earlier settings.
-    let has_condition = status.conditions.iter().any(|condition| condition.type_ == WITHHELD);
-    let mut found = match has_condition || !targets.is_empty() {
-        true => read_jobs(client, cluster).await?,
-        false => Vec::new(),
-    };
-    start.searches.exist = !found.is_empty() || !targets.is_empty();
-    let is_chosen = !has_formed && choice.is_some();
-    let mut searches = Vec::new();
-    for (name, from) in targets {
-        let job = found.extract_if(.., |job| job.name_any() == name).next();
-        let state = match &job {
-            // The pods of a terminating Job vanish, and their reports with them.
-            Some(job) if job.metadata.deletion_timestamp.is_none() => {
-                Some(state_of(job, Outcome::of(client, job).await?))
-            }
-            _ => None,
-        };
-        let search = Search { from, state };
-        match job {
-            _ if is_chosen || has_attempt => {}
-            None => start.searches.missing.push(search.from.clone()),
-            Some(job) if search.is_due(Timestamp::now()) => start.searches.spent.push(job),
-            Some(_) => {}
+impl<'a> Searches<'a> {
+    pub(super) fn new(client: &'a Client, subject: &'a Subject) -> Self {
+        Self { client, subject, all: None, claimed: Vec::new() }
+    }
+
+    /// Sets `start.gate`, or the source of a user's choice, for a cluster that would serve empty. A cluster that has served
+    /// needs no request to Kubernetes.
+    pub(super) async fn before_empty_start(
+        &mut self,
+        observed: &Observed,
+        start: &mut Start,
+    ) -> kube::Result<()> {
+        let Subject { object, children, cluster } = self.subject;
+        let reported = Withheld::reported(&object.status_or_default());
+        let reported = reported.filter(|withheld| withheld.cause != Cause::OutdatedBackup);
+        let has_attempt = start.bootstrap.reported.is_some();
+        let is_accepted = self.choice() == Some(EMPTY_CHOICE) && !has_attempt;
+        if is_accepted
+            || children.generation() > 0
+            || !self.is_unserved(observed, start, reported.is_some()).await?
+        {
+            return Ok(());
         }
-        searches.push(search);
+        let has_formed = !bootstrap::is_new(observed) || observed.seed_exists;
+        let chosen = self.choice().filter(|_| !has_formed);
+        let targets = self.scheduled_targets().await?;
+        let searches = self.read(targets, chosen.is_none() && !has_attempt, start).await?;
+        start.newest = chosen.and_then(|id| search::source_of(&searches, id)).cloned();
+        // From the first attempt on, the rules of `bootstrap.fromNewest` hold the cluster back.
+        if !has_attempt {
+            let first = if has_formed { FirstData::Formed } else { FirstData::Empty };
+            start.gate.withheld = search::withheld(cluster, &searches, reported, first);
+        }
+        Ok(())
     }
-    start.searches.spent.extend(found);
 
-    // From the first attempt on, the rules of `bootstrap.fromNewest` hold the cluster back.
-    if let Some(id) = choice.filter(|_| is_chosen) {
-        start.newest = search::source_of(&searches, id).cloned();
+    /// Returns why a cluster may not start from the backup `name` in `source`, with which a Job has filled its PVC.
+    ///
+    /// That Job has looked for a newer backup itself, but only beside its source, and it ignores a failed listing. So the
+    /// targets of the schedules get a search each. Without the Job's report, so does the `source`.
+    pub(super) async fn after_restore(
+        &mut self,
+        name: &str,
+        source: Option<FromNewest>,
+        start: &mut Start,
+    ) -> kube::Result<Option<Withheld>> {
+        let Subject { object, cluster, .. } = self.subject;
+        let mut targets = self.scheduled_targets().await?;
+        targets.extend(source);
+        let mut searches = self.read(targets, true, start).await?;
+        searches.retain(|search| !search.has_only(name));
+        let reported = Withheld::reported(&object.status_or_default());
+        Ok(search::withheld(cluster, &searches, reported, FirstData::Restored))
     }
-    if is_open && !has_attempt {
-        start.gate.withheld = search::withheld(cluster, &searches, reported, has_formed);
+
+    /// Returns the target in which a search has found the backup that a user has chosen in place of `fromBackup`.
+    pub(super) async fn offering(
+        &mut self,
+        id: &str,
+        start: &mut Start,
+    ) -> kube::Result<Option<FromNewest>> {
+        let targets = self.scheduled_targets().await?;
+        let mut searches = self.read(targets, false, start).await?;
+        searches.retain(Search::has_backups);
+        Ok(search::source_of(&searches, id).cloned())
     }
-    Ok(())
-}
 
-/// Returns whether a cluster starts empty, and has not admitted a client yet.
-fn is_unserved(
-    Subject { children, cluster, .. }: &Subject,
-    observed: &Observed,
-    has_attempt: bool,
-    was_withheld: bool,
-) -> bool {
-    let bootstrap = &cluster.spec.bootstrap;
-    let has_source = bootstrap.from_backup.is_some() || bootstrap.from_newest.is_some();
-    let has_no_data = bootstrap::is_new(observed) && (observed.disks() == 0 || has_attempt);
-    match observed.cluster_id {
-        _ if children.generation() > 0 => false,
-        // The client Service follows the cluster ID, unless the status has recorded a reason against that.
-        Some(_) => was_withheld,
-        None => observed.seed_exists || has_no_data && !has_source,
+    /// Marks the remaining Jobs for deletion. They are left from an ended search, or from earlier settings.
+    pub(super) async fn finish(mut self, start: &mut Start) -> kube::Result<()> {
+        let conditions = self.subject.object.status_or_default().conditions;
+        if conditions.iter().any(|condition| condition.type_ == WITHHELD) {
+            self.jobs().await?;
+        }
+        let mut remaining = self.all.unwrap_or_default();
+        remaining.retain(|job| !self.claimed.contains(&job.name_any()));
+        start.searches.exist |= !remaining.is_empty();
+        start.searches.spent.extend(remaining);
+        Ok(())
     }
-}
 
-/// Returns the targets of the cluster's schedules by the names of their Jobs.
-async fn read_targets(
-    client: &Client,
-    cluster: &Cluster,
-) -> kube::Result<BTreeMap<String, FromNewest>> {
-    let api: Api<QuorateBackupSchedule> = Api::namespaced(client.clone(), &cluster.namespace);
-    let mut schedules = find_for_cluster(&api, &cluster.name).await?.items;
-    schedules.retain(|schedule| schedule.spec.cluster_ref.name == cluster.name);
-    let entry = |schedule: QuorateBackupSchedule| {
-        let from =
-            FromNewest { target: schedule.spec.target, encryption: schedule.spec.encryption };
-        (jobs::search_name(cluster, &from), from)
-    };
-    Ok(schedules.into_iter().map(entry).collect())
-}
+    pub(super) fn choice(&self) -> Option<&'a str> {
+        let Subject { object, cluster, .. } = self.subject;
+        bootstrap::choice(object.annotations().get(START_FROM), &cluster.uid)
+    }
 
-async fn read_jobs(client: &Client, cluster: &Cluster) -> kube::Result<Vec<Job>> {
-    let api: Api<Job> = Api::namespaced(client.clone(), &cluster.namespace);
-    let of_cluster = ListParams::default().labels(&format!("{FORECASTS_LABEL}={}", cluster.name));
-    let mut jobs = api.find_all(&of_cluster).await?.items;
-    jobs.retain(|job| belongs_to(job, &cluster.uid) && job.annotations().contains_key(SEARCHED));
-    Ok(jobs)
+    /// Returns whether a cluster starts empty, and has not admitted a client yet.
+    async fn is_unserved(
+        &mut self,
+        observed: &Observed,
+        start: &Start,
+        was_withheld: bool,
+    ) -> kube::Result<bool> {
+        let Subject { object, cluster, .. } = self.subject;
+        let bootstrap = &cluster.spec.bootstrap;
+        let has_source = bootstrap.from_backup.is_some() || bootstrap.from_newest.is_some();
+        let has_no_data = observed.disks() == 0 || start.bootstrap.reported.is_some();
+        let has_lost_status = object.status_or_default().phase.is_none();
+        Ok(match observed.cluster_id {
+            // The client Service follows the cluster ID, unless the status has recorded a reason against that.
+            Some(_) => was_withheld,
+            None if observed.seed_exists => true,
+            None if bootstrap::is_new(observed) => has_no_data && !has_source,
+            None if has_source => false,
+            // The operator deletes the Jobs when it admits clients, so they still show a wait that the status has lost.
+            // A missing Service does not, because a cluster that has served may have lost that too.
+            None if has_lost_status => !self.jobs().await?.is_empty(),
+            None => was_withheld,
+        })
+    }
+
+    /// Reads the Job of each target. If the result `is_needed`, also notes the Jobs to create and to repeat.
+    async fn read(
+        &mut self,
+        targets: Vec<FromNewest>,
+        is_needed: bool,
+        start: &mut Start,
+    ) -> kube::Result<Vec<Search>> {
+        let mut searches: Vec<Search> = Vec::new();
+        for from in targets {
+            if searches.iter().any(|search| search.from == from) {
+                continue;
+            }
+            let name = jobs::search_name(&self.subject.cluster, &from);
+            let job = self.jobs().await?.iter().find(|job| job.name_any() == name).cloned();
+            self.claimed.push(name);
+            let state = match &job {
+                // The pods of a terminating Job vanish, and their reports with them.
+                Some(job) if job.metadata.deletion_timestamp.is_none() => {
+                    Some(state_of(job, Outcome::of(self.client, job).await?))
+                }
+                _ => None,
+            };
+            let search = Search { from, state };
+            match job {
+                _ if !is_needed => {}
+                None => start.searches.missing.push(search.from.clone()),
+                Some(job) if search.is_due(Timestamp::now()) => start.searches.spent.push(job),
+                Some(_) => {}
+            }
+            searches.push(search);
+        }
+        start.searches.exist |= !searches.is_empty();
+        Ok(searches)
+    }
+
+    async fn scheduled_targets(&self) -> kube::Result<Vec<FromNewest>> {
+        let Cluster { name, namespace, .. } = &self.subject.cluster;
+        let api: Api<QuorateBackupSchedule> = Api::namespaced(self.client.clone(), namespace);
+        let schedules = find_for_cluster(&api, name).await?.items;
+        let specs = schedules.into_iter().map(|schedule| schedule.spec);
+        let own = specs.filter(|spec| spec.cluster_ref.name == *name);
+        Ok(own
+            .map(|spec| FromNewest { target: spec.target, encryption: spec.encryption })
+            .collect())
+    }
+
+    async fn jobs(&mut self) -> kube::Result<&[Job]> {
+        if self.all.is_none() {
+            let Cluster { name, namespace, uid, .. } = &self.subject.cluster;
+            let api: Api<Job> = Api::namespaced(self.client.clone(), namespace);
+            let of_cluster = ListParams::default().labels(&format!("{FORECASTS_LABEL}={name}"));
+            let mut jobs = api.find_all(&of_cluster).await?.items;
+            jobs.retain(|job| belongs_to(job, uid) && job.annotations().contains_key(SEARCHED));
+            self.all = Some(jobs);
+        }
+        Ok(self.all.as_deref().unwrap_or_default())
+    }
 }

@@ -6,10 +6,11 @@
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::jiff::Timestamp;
 use kube::{Api, Client, ResourceExt as _};
-use quorate_proto::jobs::{Fault, Report};
+use quorate_proto::jobs::Fault;
 
 use super::backups::{find_backup, key_of};
-use super::{lost_restore, search};
+use super::lost_restore;
+use super::search::Searches;
 use crate::api::keys::{
     ACCEPT_BOOTSTRAP, CREATED_BY_RESTORE, SEARCHED, START_FROM, TEMPLATE_LABEL,
 };
@@ -50,42 +51,95 @@ pub(super) async fn read(
         let original_seen = status.original_seen;
         *status = BootstrapStatus { original_seen, ..bootstrap::running(status.target.clone()) };
     }
-    search::read(client, subject, observed, &mut start).await?;
-    if is_restored || !bootstrap::is_new(observed) {
-        return Ok(start);
+    let mut searches = Searches::new(client, subject);
+    searches.before_empty_start(observed, &mut start).await?;
+    if !is_restored && bootstrap::is_new(observed) {
+        observed.restore =
+            read_first_job(client, subject, observed, &mut searches, &mut start).await?;
+        if matches!(observed.restore, Some(Restore::Running | Restore::NotStarted(_))) {
+            // The cluster is new, so no member has run on its first PVC.
+            let claim = cluster.claim_name(0);
+            start.lost = lost_restore::find(client, cluster, &claim, Timestamp::now()).await?;
+        }
     }
-    start.newest = start.newest.take().or(newest_source(client, subject).await?);
-    let uses_newest = start.newest.is_some() || start.bootstrap.reported.is_some();
-    if uses_newest && read_attempt(&mut start, client, subject, observed).await? {
-        observed.restore = start.bootstrap.restore(observed, Timestamp::now());
-    } else {
-        // A Job of `fromBackup` has come first, so any other source can only replace its result.
-        start.gate.has_other_source = start.newest.take().is_some();
-        observed.restore = read_from_backup(client, subject, &mut start).await?;
-        keep_outdated(subject, &mut start);
-    }
-    if matches!(observed.restore, Some(Restore::Running | Restore::NotStarted(_))) {
-        // The cluster is new, so no member has run on its first PVC.
-        let claim = cluster.claim_name(0);
-        start.lost = lost_restore::find(client, cluster, &claim, Timestamp::now()).await?;
-    }
+    searches.finish(&mut start).await?;
     Ok(start)
 }
 
-/// Returns the target in which `resume` looks: that of `fromNewest`, or that of `fromBackup` if a user has chosen another
-/// backup there.
-async fn newest_source(client: &Client, subject: &Subject) -> kube::Result<Option<FromNewest>> {
-    let Subject { object, cluster, .. } = subject;
-    let choice = bootstrap::choice(object.annotations().get(START_FROM), &cluster.uid);
-    let Some(source) = cluster.spec.bootstrap.from_backup.as_ref().filter(|_| choice.is_some())
-    else {
-        return Ok(from_newest(cluster).cloned());
-    };
+/// Finds the source of a new cluster, and reads the Job that restores it.
+async fn read_first_job(
+    client: &Client,
+    subject: &Subject,
+    observed: &Observed,
+    searches: &mut Searches<'_>,
+    start: &mut Start,
+) -> kube::Result<Option<Restore>> {
+    let cluster = &subject.cluster;
+    if let Some(from) = from_newest(cluster) {
+        start.newest = Some(from.clone());
+    } else if let Some(id) =
+        searches.choice().filter(|_| cluster.spec.bootstrap.from_backup.is_some())
+    {
+        let named = named_backup(client, cluster).await?.map(|(_, from)| from);
+        start.newest = searches.offering(id, start).await?.or(named);
+    }
+    let uses_newest = start.newest.is_some() || start.bootstrap.reported.is_some();
+    if uses_newest && read_attempt(start, client, subject, observed).await? {
+        return Ok(start.bootstrap.restore(observed, Timestamp::now()));
+    }
+    // A Job of `fromBackup` has come first, so any other source can only replace its result.
+    start.gate.has_other_source = start.newest.take().is_some();
+    let restore = read_from_backup(client, cluster, start).await?;
+    if restore == Some(Restore::Done) {
+        start.gate.withheld = check_age(client, subject, searches, start).await?;
+    }
+    Ok(restore)
+}
+
+/// Returns the name of the backup in `fromBackup`, with its target and its key.
+async fn named_backup(
+    client: &Client,
+    cluster: &Cluster,
+) -> kube::Result<Option<(String, FromNewest)>> {
+    let Some(source) = &cluster.spec.bootstrap.from_backup else { return Ok(None) };
     let Restore::NotStarted(named) = find_backup(client, cluster, source.clone()).await? else {
         return Ok(None);
     };
     let encryption = key_of(client, &cluster.namespace, source).await?;
-    Ok(Some(FromNewest { target: named.target, encryption }))
+    Ok(Some((named.name, FromNewest { target: named.target, encryption })))
+}
+
+/// Returns the reason to wait after a successful Job of `fromBackup`, unless its user is known to want that state.
+async fn check_age(
+    client: &Client,
+    subject: &Subject,
+    searches: &mut Searches<'_>,
+    start: &mut Start,
+) -> kube::Result<Option<Withheld>> {
+    let Subject { object, cluster, .. } = subject;
+    // `kubectl quorate restore` has named any newer backup before it asked its user.
+    let is_confirmed = object.annotations().contains_key(CREATED_BY_RESTORE);
+    let report = start.restore_report.take();
+    let is_copy = report.as_ref().is_some_and(|report| report.findings.may_be_unrelated);
+    if is_confirmed || is_copy || start.restores_moment {
+        return Ok(None);
+    }
+    // The condition `NewerBackup` is for a cluster that serves old data unasked, which this cluster never does.
+    let warned =
+        start.newer_backup.take().map(|warning| Withheld::after_restore(cluster, &warning));
+    // The Job's report may be gone long before a user chooses.
+    let reported = Withheld::reported(&object.status_or_default());
+    if start.is_data_settled {
+        Ok(None)
+    } else if start.gate.has_other_source {
+        Ok(warned.or(reported.filter(|it| it.cause != Cause::Searching)))
+    } else if let Some(known) = warned.or(reported.filter(|it| it.cause == Cause::OutdatedBackup)) {
+        Ok(Some(known))
+    } else {
+        let (name, source) = named_backup(client, cluster).await?.unzip();
+        let unchecked = source.filter(|_| report.is_none());
+        searches.after_restore(&name.unwrap_or_default(), unchecked, start).await
+    }
 }
 
 /// Reads the setting and its Job. Returns false if a Job of `fromBackup` has come first, and works.
@@ -168,10 +222,9 @@ pub(crate) fn state_of(job: &Job, outcome: Outcome) -> AttemptState {
 /// the backup.
 async fn read_from_backup(
     client: &Client,
-    subject: &Subject,
+    cluster: &Cluster,
     start: &mut Start,
 ) -> kube::Result<Option<Restore>> {
-    let cluster = &subject.cluster;
     let jobs: Api<Job> = Api::namespaced(client.clone(), &cluster.namespace);
     let name = cluster.restore_name();
     let job = jobs.find(&name).await?.filter(|job| belongs_to(job, &cluster.uid));
@@ -194,37 +247,14 @@ async fn read_from_backup(
         Some(End::Complete) => {
             start.has_auth = jobs::proves_auth(success.as_ref());
             start.newer_backup = jobs::newer_backup(success.as_ref());
-            if let Some(withheld) = success.and_then(|report| outdated(subject, &job, &report)) {
-                start.gate.withheld = Some(withheld);
-            }
+            start.restores_moment = jobs::restores_moment(&job);
+            start.restore_report = success;
             Restore::Done
         }
         // A restore never writes to a directory with data, so another attempt can overwrite nothing.
         Some(_) if is_corrected => return usable_restore(client, cluster).await,
         Some(_) => Restore::Failed(message.unwrap_or_else(|| format!("see the Job {name}"))),
     }))
-}
-
-/// Returns the reason to wait after a successful Job of `fromBackup`, unless its user is known to want an older state.
-fn outdated(subject: &Subject, job: &Job, report: &Report) -> Option<Withheld> {
-    // `kubectl quorate restore` has named any newer backup before it asked its user.
-    let is_confirmed = subject.object.annotations().contains_key(CREATED_BY_RESTORE);
-    Withheld::after_restore(&subject.cluster, report)
-        .filter(|_| !is_confirmed && !jobs::restores_moment(job))
-}
-
-/// Keeps an outdated cluster waiting until a user accepts its data. The Job's report may be gone long before that.
-fn keep_outdated(subject: &Subject, start: &mut Start) {
-    let is_outdated = |withheld: &Withheld| withheld.cause == Cause::OutdatedBackup;
-    let reported = Withheld::reported(&subject.object.status_or_default()).filter(is_outdated);
-    let Some(outdated) = start.gate.withheld.take_if(|it| is_outdated(it)).or(reported) else {
-        return;
-    };
-    // The condition `NewerBackup` is for a cluster that serves old data unasked, which this cluster never does.
-    start.newer_backup = None;
-    if !start.is_data_settled {
-        start.gate.withheld = Some(outdated);
-    }
 }
 
 /// Finds the backup from which the spec restores this cluster, and refuses an image that cannot decrypt it.
@@ -264,7 +294,7 @@ mod tests {
 
     use http::{Request, Response};
     use kube::client::Body;
-    use quorate_proto::jobs::{Warning, WarningKind};
+    use quorate_proto::jobs::{Report, Warning, WarningKind};
     use serde_json::{Value, json};
 
     use super::*;
@@ -444,6 +474,24 @@ mod tests {
         }
         waiting.spec.bootstrap = newest().spec.bootstrap;
         assert_eq!(reconcile(&client, &mut waiting, None).await, discard);
+    }
+
+    #[tokio::test]
+    async fn lost_report_needs_a_search() {
+        let mut object = from_archive(json!({}));
+        let cluster = validate(&object, Limits::default());
+        let job = Job { metadata: cluster.metadata("demo-restore"), ..Job::default() };
+        let mut job = json!(job);
+        job["status"] = json!({"conditions": [{"type": "Complete", "status": "True"}]});
+        let server = tower::service_fn(move |request: Request<Body>| {
+            let is_job = request.uri().path().ends_with("/demo-restore");
+            let reply = if is_job { job.clone() } else { json!({"metadata": {}, "items": []}) };
+            async move { Ok::<_, Infallible>(Response::new(Body::from(reply.to_string().into_bytes()))) }
+        });
+        let plan = reconcile(&Client::new(server, "shop"), &mut object, None).await;
+        assert!(matches!(plan, Plan::Wait(_)), "{plan:?}");
+        let withheld = Withheld::reported(&object.status_or_default()).unwrap();
+        assert_eq!(withheld.cause, Cause::Searching);
     }
 
     #[tokio::test]
