@@ -32,6 +32,12 @@ spec:
     - jsonPath: .status.version
       name: Version
       type: string
+    - jsonPath: .status.security.access
+      name: Security
+      type: string
+    - jsonPath: .status.backups
+      name: Backups
+      type: string
     - jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
@@ -47,15 +53,11 @@ spec:
             description: A replicated key-value store that speaks the etcd v3 API.
             properties:
               auth:
-                default:
-                  enabled: false
+                default: {}
                 description: Users and roles.
                 properties:
                   enabled:
-                    default: false
-                    description: >-
-                      Limits each client to the permissions of its user. Needs `tls.mode`, without
-                      `tls.allowPlaintext`.
+                    description: "Limits each client to the permissions of its user. Needs TLS without `tls.allowPlaintext`. Default: false. Once it is true, the field cannot be omitted."
                     type: boolean
                   rootSecretRef:
                     description: "Secret whose key `password` is the password of `root`. Default: `root` logs in by certificate only."
@@ -72,7 +74,9 @@ spec:
                 description: Source of the keys of a new cluster. Empty for a cluster without keys.
                 properties:
                   fromBackup:
-                    description: Restores a backup into the new cluster.
+                    description: >-
+                      Restores a backup into the new cluster. If the target has a newer backup of
+                      this cluster, it waits for a choice.
                     properties:
                       archive:
                         description: A moment in the archive of a continuous backup.
@@ -4178,6 +4182,13 @@ spec:
                     - RequireDualStack
                     - null
                     type: string
+                  loadBalancerSourceRanges:
+                    description: "The CIDRs, such as `10.0.0.0/8`, from which the load balancer accepts clients. Default: all sources."
+                    items:
+                      format: cidr
+                      pattern: ^(((0|[1-9][0-9]*)[.]){3}(0|[1-9][0-9]*)|[0-9a-fA-F:]+)/(0|[1-9][0-9]*)$
+                      type: string
+                    type: array
                   trafficDistribution:
                     description: "`PreferClose` sends each client to a member in its own zone, if that zone has one. Needs Kubernetes 1.31; later versions accept further values. A change restarts no member."
                     maxLength: 63
@@ -4192,6 +4203,9 @@ spec:
                     - LoadBalancer
                     type: string
                 type: object
+                x-kubernetes-validations:
+                - message: "loadBalancerSourceRanges needs `type: LoadBalancer`, and limits no other type of Service"
+                  rule: "!has(self.loadBalancerSourceRanges) || size(self.loadBalancerSourceRanges) == 0 || self.type == 'LoadBalancer'"
               storage:
                 description: The PVC of each member.
                 properties:
@@ -4218,7 +4232,7 @@ spec:
                   allowPlaintext: false
                   clientAuth: Required
                   extraNames: []
-                  mode: Disabled
+                  mode: Operator
                   secrets: {}
                 description: Encryption between clients and members, and between members.
                 properties:
@@ -4294,10 +4308,11 @@ spec:
                       type: string
                     type: array
                   mode:
-                    default: Disabled
+                    default: Operator
                     description: >-
-                      Source of the server certificate. Every mode except `Disabled` secures clients
-                      and implies mutual TLS between members.
+                      Source of the server certificate. `Disabled` means plaintext, so that every pod
+                      has full access. Once a cluster has served, it enters or leaves `Disabled`
+                      through `allowPlaintext`.
                     enum:
                     - Operator
                     - CertManager
@@ -4306,8 +4321,8 @@ spec:
                     type: string
                   peers:
                     description: >-
-                      Mutual TLS between members. If unset, a new cluster on the operator's own image
-                      gets it, and an existing cluster stays as it is.
+                      Mutual TLS between members, which only the mode `Disabled` can do without. If
+                      unset, a new cluster gets it, and an existing cluster stays as it is.
                     enum:
                     - Required
                     - Disabled
@@ -4345,6 +4360,9 @@ spec:
                 type: Ready
               observedGeneration: -1
             properties:
+              backups:
+                description: "The state of the cluster's backups in one word: `None`, `Unscheduled`, `Suspended`, `Failing`, `NoneYet` or `Scheduled`."
+                type: string
               bootstrap:
                 description: The progress of `bootstrap.fromNewest`. Its result stays as long as the cluster.
                 properties:
@@ -4392,7 +4410,7 @@ spec:
                 type: string
               conditions:
                 default: []
-                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`, `OutOfMemory`, `SlowDisk`, `SmallStorage` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`."
+                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`, `OutOfMemory`, `SlowDisk`, `SmallStorage`, `Stalled` and `TemplateEdited` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`. A new cluster is `Withheld` while its backups may have newer data."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -4609,9 +4627,35 @@ spec:
                 description: Members in the member list.
                 format: int32
                 type: integer
+              requests:
+                description: >-
+                  The requests in the cluster's annotations. A script can wait for its request to
+                  appear in `completed`.
+                properties:
+                  completed:
+                    additionalProperties:
+                      type: string
+                    description: >-
+                      The values of the latest requests after which the cluster has become ready, by
+                      the same names.
+                    type: object
+                  pending:
+                    additionalProperties:
+                      type: string
+                    description: >-
+                      The values of the requests that wait or run, by the annotation's name without
+                      `quorate.io/`.
+                    type: object
+                type: object
               restore:
                 description: The progress of the annotation `quorate.io/restore`.
                 properties:
+                  deadline:
+                    description: >-
+                      The time at which the request fails, if the backup that it names is still
+                      missing or incomplete.
+                    format: date-time
+                    type: string
                   message:
                     description: The current work, or the cause of a failure.
                     type: string
@@ -4644,6 +4688,9 @@ spec:
                 default: {}
                 description: The state of TLS and auth.
                 properties:
+                  access:
+                    description: "What the most open member asks of a client: `Plaintext` and `AnonymousTLS` admit everybody, `MutualTLS` needs a certificate, and `TLS+Auth` a user."
+                    type: string
                   auth:
                     description: The state of auth. Absent without client TLS.
                     properties:
@@ -4670,6 +4717,11 @@ spec:
                   endpoint:
                     description: The URL for clients with TLS. Absent until all members accept TLS.
                     type: string
+                  keepsPlaintext:
+                    description: >-
+                      Whether members accept plaintext only because the cluster has adopted the PVCs
+                      of a plaintext cluster.
+                    type: boolean
                   level:
                     description: >-
                       The highest level that a member has reported. The first user or role raises it
@@ -4692,6 +4744,53 @@ spec:
               selector:
                 description: Selects the members' pods.
                 type: string
+              template:
+                description: The record by which the operator finds edits of the StatefulSet's pod template.
+                properties:
+                  editedRevisions:
+                    description: The revisions with an edit, while a pod may have them.
+                    items:
+                      type: string
+                    type: array
+                  edits:
+                    description: >-
+                      The edits that the operator has undone. They are forgotten five minutes after
+                      the last one.
+                    properties:
+                      fields:
+                        description: The edited fields.
+                        items:
+                          type: string
+                        type: array
+                      returns:
+                        description: How often an edit of these fields has returned.
+                        format: int32
+                        type: integer
+                      undoneAt:
+                        description: The time of the last undo.
+                        format: date-time
+                        type: string
+                    required:
+                    - fields
+                    - returns
+                    - undoneAt
+                    type: object
+                  returned:
+                    default: ""
+                    description: >-
+                      Hash of the template that the API server has returned for it, with defaults and
+                      the changes of webhooks.
+                    type: string
+                  revisions:
+                    description: The StatefulSet's revisions that were in use when the template last had no edit.
+                    items:
+                      type: string
+                    type: array
+                  sent:
+                    default: ""
+                    description: Hash of the template that the operator has last written.
+                    type: string
+                type: object
               version:
                 description: Lowest version of the members.
                 type: string
@@ -4709,6 +4808,22 @@ spec:
             bootstrap.fromBackup.archive can change only while the cluster reports
             RestoreFailed or WaitingForBackup; to go back in time, run `kubectl quorate restore`
           rule: "!has(self.spec.bootstrap) || !has(self.spec.bootstrap.fromBackup) || !has(self.spec.bootstrap.fromBackup.archive) || self.spec.bootstrap == oldSelf.spec.bootstrap || has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Ready' && (c.reason == 'RestoreFailed' || c.reason == 'WaitingForBackup'))"
+        - message: "this would lock out the cluster's plaintext clients, because tls.mode is not Disabled (the default is Operator); to keep plaintext, write `tls.mode: Disabled`; to move to TLS, set `tls.allowPlaintext: true` until the clients have moved"
+          rule: >-
+            oldSelf.spec.tls.mode != 'Disabled' || self.spec.tls.mode == 'Disabled' ||
+            self.spec.tls.allowPlaintext || has(self.spec.auth.enabled) && self.spec.auth.enabled
+            || !has(oldSelf.status) || !has(oldSelf.status.clusterID) ||
+            has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Withheld' &&
+            c.status == 'True')
+        - message: "tls.mode Disabled would open the cluster to every pod, and lock out its TLS clients; first set `tls.allowPlaintext: true` with the present mode, and move the clients to plaintext"
+          rule: >-
+            oldSelf.spec.tls.mode == 'Disabled' || self.spec.tls.mode != 'Disabled' ||
+            oldSelf.spec.tls.allowPlaintext || !has(oldSelf.status) ||
+            !has(oldSelf.status.clusterID) || has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c,
+            c.type == 'Withheld' && c.status == 'True') || has(oldSelf.status.security) &&
+            has(oldSelf.status.security.keepsPlaintext) && oldSelf.status.security.keepsPlaintext
+        - message: "auth.enabled is true, and this change omits it; with Helm, pass your values file; to turn users off, write `auth.enabled: false`"
+          rule: "!has(oldSelf.spec.auth.enabled) || !oldSelf.spec.auth.enabled || has(self.spec.auth.enabled)"
     served: true
     storage: true
     subresources:

@@ -10,8 +10,10 @@ storage:
 # For all objects that the operator makes for this cluster, PVCs included.
 # commonMetadata: {labels: {team: shop}, annotations: {}}
 
-# Without these, clients use plaintext and have full access.
-# tls: {mode: Operator}
+# By default, clients need the certificate in the Secret NAME-client, which has full access. This opens the cluster to every pod:
+# tls: {mode: Disabled}
+
+# These limit each application to the keys of its QuorateUser, and the peer port to members.
 # auth: {enabled: true}
 # networkPolicy: {enabled: true}
 
@@ -24,8 +26,12 @@ backup: {}
 #  target:
 #    s3: {bucket: backups, prefix: demo, region: eu-central-1, credentialsSecretRef: {name: backup-s3}}
 
-# A new cluster starts from the newest state in the target of `backup`, with its key, and empty only if there is none.
-# bootstrap: {fromNewest: true}
+# With `backup`, a new cluster starts from its newest backup in that target, and empty only if there is none.
+# To choose by hand if the target has backups:
+# bootstrap: {fromNewest: false}
+# To start from any snapshot in that target, by its file name without `.db`, use the line below.
+# Remove this after the start, because `backup.target` cannot change while it stays.
+# bootstrap: {fromBackup: {snapshot: {name: rehearsal-1f0c9a3e}}}
 
 # Default: the image of the operator when the cluster is made.
 image: {}

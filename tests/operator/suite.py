@@ -14,6 +14,7 @@ Use a disposable Kubernetes cluster. The suite changes more than its namespace q
 - It creates a ClusterIssuer, and deletes it afterwards. If the cluster lacks cert-manager, the same goes for its CRDs.
   Then `cert-manager` of `tests/lab/install` must be on the PATH.
 - It creates StorageClasses, FlowSchemas, an admission policy and a second namespace, and deletes them afterwards.
+- With --last-image it runs an operator for all namespaces in quorate-tests-system, and deletes that afterwards.
 - It cordons and labels nodes, and undoes that afterwards.
 - With --lab it also stops nodes and the API server, adds and deletes Nodes, changes firewall rules of a node, and creates
   PersistentVolumes and the namespaces quorate-tests-copy, quorate-tests-lost and quorate-tests-rewind.
@@ -22,7 +23,7 @@ An observer fails each scenario in which a good status stays false, or a warning
 It watches all namespaces whose names start with quorate-tests. Its probes need `curl`, --lab and --s3.
 
 The scenarios of the plugin need `kubectl-quorate` on the PATH, and `plugin_import` needs `etcd` in the image.
-The scenario `cut_off` needs the binary of application.go in the image.
+The scenarios `cut_off` and `cut_off_by_default` need the binary of application.go in the image.
 The scenario `ipv6_only` runs if it is named, or with KUBE_LAB_IPV6=1, which also switches the lab to IPv6.
 Needs `kubectl`, `helm`, `openssl`, `strace` for `slow_disk`, and Prometheus 3 for `scrape` and `alerts`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
 the example `load` of the operator's crate. Its tag should start with a version. `.ci/operator` does all this in the lab.
@@ -41,7 +42,7 @@ the example `load` of the operator's crate. Its tag should start with a version.
 --image-0-6  has the binaries of release 8f59405, for the same scenarios
 --image-0-7  has the binaries of release 6461eb0, for the same scenarios, `operator_rollback` and `compressed_rollback`
 --last-image  has the binaries of the last release, for the scenarios `last_release`, `last_operator`,
-              `release_0_2` and `quotas`
+              `upgrade_by_helm`, `upgrade_by_manifests`, `release_0_2` and `quotas`
 --set      passes a value to the operator's chart, like `crds.install=false` where the definitions exist
 """
 
@@ -68,6 +69,7 @@ from advice import AdviceScenarios  # noqa: E402
 from alerts import AlertScenarios  # noqa: E402
 from backups import BackupScenarios, complete, scheduled, shows, start  # noqa: E402
 from cert_manager import CertManagerScenarios  # noqa: E402
+from closed import WOULD_OPEN, ClosedScenarios, try_patch  # noqa: E402
 from continuous import ContinuousScenarios  # noqa: E402
 from cut_off import CutOffScenarios  # noqa: E402
 from evidence import EvidenceScenarios  # noqa: E402
@@ -84,6 +86,7 @@ from laptop import LaptopScenarios  # noqa: E402
 from logins import LoginScenarios  # noqa: E402
 from lost_jobs import LostJobScenarios  # noqa: E402
 from manual import ManualScenarios  # noqa: E402
+from member_changes import MemberChangeScenarios  # noqa: E402
 from mistakes import MistakeScenarios  # noqa: E402
 from observer import Observer  # noqa: E402
 from platforms import PlatformScenarios, says  # noqa: E402
@@ -92,12 +95,14 @@ from quotas import QuotaScenarios  # noqa: E402
 from restores import RestoreScenarios  # noqa: E402
 from rollback import RollbackScenarios  # noqa: E402
 from routine import RoutineScenarios  # noqa: E402
-from security import SecurityScenarios  # noqa: E402
+from security import SecurityScenarios, refused  # noqa: E402
 from slow_disks import SlowDiskScenarios  # noqa: E402
+from starts import StartScenarios  # noqa: E402
 from status import StatusScenarios  # noqa: E402
 from successors import SuccessorScenarios  # noqa: E402
 from takeover import TakeoverScenarios  # noqa: E402
 from total_loss import TotalLossScenarios  # noqa: E402
+from upgrades import UpgradeScenarios  # noqa: E402
 from user_secrets import UserSecretScenarios  # noqa: E402
 
 
@@ -109,8 +114,11 @@ def images_after_0_2(args):
 class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
     EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
+    MemberChangeScenarios,
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
     ManualScenarios, RollbackScenarios, TakeoverScenarios, AccidentScenarios, AlertScenarios, HistoryScenarios,
+    UpgradeScenarios,
+    ClosedScenarios, StartScenarios,
     LostJobScenarios, AdviceScenarios, RoutineScenarios, UserSecretScenarios, JobScenarios,
 ):
     def __init__(self, args):
@@ -155,9 +163,11 @@ class Suite(
         check(phase == "Succeeded", f"pod {name} failed: {output}")
         return output
 
-    def etcdctl(self, name, *arguments):
+    def etcdctl(self, name, *arguments, secret=None):
+        """Runs etcdctl in a pod of its own, by TLS if there is a Secret."""
         pod = f"etcdctl-{time.monotonic_ns()}"
-        self.pod(pod, ["/usr/local/bin/etcdctl", "--endpoints", f"{name}:2379", *arguments])
+        files = ["--cacert=/tls/ca.crt", "--cert=/tls/tls.crt", "--key=/tls/tls.key"] if secret else []
+        self.pod(pod, ["/usr/local/bin/etcdctl", "--endpoints", f"{name}:2379", *files, *arguments], secret=secret)
         return self.result(pod, 110)
 
     @contextlib.contextmanager
@@ -196,14 +206,15 @@ class Suite(
         check(f"kubectl -n {namespace} apply" in notes, "the notes lack the next command")
 
     def create(self):
-        """A minimal manifest becomes a cluster with one member per node."""
+        """A minimal manifest becomes a cluster with one member per node, which only clients with a certificate can use."""
         kubectl("apply", "-f", str(MANIFESTS / "cluster-minimal.yaml"))
         kubectl("wait", "--for=condition=Ready", "--timeout=180s", "qc/demo", timeout=200)
         print("    " + kubectl("get", "qc").replace("\n", "\n    ").rstrip())
         nodes = {pod["spec"]["nodeName"] for pod in pods("demo").values()}
         count = len(get("nodes")["items"])
         check(len(nodes) == min(3, count), f"three members run on {nodes}")
-        check(self.etcdctl("demo", "put", "greeting", "hello") == "OK", "put failed")
+        check(self.etcdctl("demo", "put", "greeting", "hello", secret="demo-client") == "OK", "put failed")
+        check(conditions("demo")["Secure"]["reason"] == "MutualTls", f"the cluster reports {conditions('demo')['Secure']}")
         read = kubectl("exec", "demo-0", "--", "etcdctl", "get", "--prefix", "")
         check(read.split() == ["greeting", "hello"], f"etcdctl in a member printed {read}")
         check("https://demo-2." in kubectl("exec", "demo-0", "--", "etcdctl", "member", "list"), "peers use plaintext")
@@ -242,6 +253,7 @@ class Suite(
                 check(message in str(error), f"{error} does not name {message}")
             else:
                 raise Failure(f"a cluster with a wrong {message} was accepted")
+        refused(WOULD_OPEN, try_patch, "demo", {"tls": {"mode": "Disabled"}})
         patch("demo", {"storage": {"size": "1Mi"}})
         until(20, "the mistake is reported", lambda: conditions("demo")["Ready"]["reason"] == "SpecRefused")
         patch("demo", {"storage": {"size": "10Gi"}})
@@ -743,6 +755,8 @@ GROUPS = [
     ["release_0_2"],
     ["last_release"],
     ["last_operator"],
+    ["upgrade_by_helm"],
+    ["upgrade_by_manifests"],
     ["operator_rollback"],
     ["compressed_rollback"],
     ["install"],
@@ -762,9 +776,11 @@ GROUPS = [
         "plugin", "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "quota",
         "wrong_target", "minority", "corrupt_chunk", "corrupt_store",
     ],
+    ["plugin_defaults", "forgotten_values", "stay_plaintext", "adopt_plaintext", "closed_chart", "tls_before_start"],
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
     ["empty_successor", "old_bootstrap", "resume_successor", "restore_unplaced", "plugin_laptop", "plugin_undo"],
     ["standby", "replaced_disks"],
+    ["no_bootstrap", "other_namespace", "move_and_clone", "chart_returns", "outdated_backup", "awaited_backup"],
     ["unenforced_users", "staged_user", "export_consent", "export_renewal"],
     ["lost_objects", "quiet_scaling", "small_volume", "fresh_forecast"],
     ["compact_when_full"],
@@ -773,6 +789,7 @@ GROUPS = [
     ["grow_first"],
     ["planned_work"],
     ["shrink_with_open_connections", "change_class"],
+    ["edited_template", "untried_class", "queued_replacement", "awaited_requests", "awaited_recovery"],
     ["copy"],
     ["rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes"],
     ["unmountable", "unmountable_majority", "unrecoverable", "service_settings"],
@@ -790,14 +807,15 @@ GROUPS = [
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["export_rollback"], ["unusable_collector"], ["upgrade_operator"], ["colocated"], ["lose_zone"], ["evicted_restore"],
     ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
-    ["lose_archiver"], ["slow_disk"], ["cut_off"], ["quotas"], ["alerts"],
+    ["lose_archiver"], ["slow_disk"], ["cut_off"], ["cut_off_by_default"], ["quotas"], ["alerts"],
     ["static_volume"], ["away"], ["idle"], ["switch"], ["interrupt_rotation"], ["expire"], ["restore_in_place"],
     ["fleet"], ["outdated_status"], ["lose_power"], ["uninstall"],
 ]
 SCENARIOS = [name for group in GROUPS for name in group]
 NEED_LAB = [
+    "other_namespace", "move_and_clone",
     "memory_limit", "old_bootstrap", "resume_successor", "standby", "replaced_disks",
-    "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "plugin_undo",
+    "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "plugin_undo", "plugin_defaults",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
     "corrupt_store", "cut_off", "fleet", "small_volume", "fresh_forecast", "manual", "alerts",
@@ -807,6 +825,7 @@ NEED_LAB = [
     "stranded_restore_in_place", "mistyped_class_in_roll",
     "slow_pull", "namesake", "new_credentials",
     "change_class", "mistyped_class", "mistyped_size", "recurring_mount_failure",
+    "cut_off_by_default", "untried_class", "queued_replacement",
 ]
 # These start dozens of clusters, so they need optimized members, and run only if the command line names them.
 LARGE = ["idle", "fleet"]
@@ -871,6 +890,8 @@ def main():
         ("last_release", "--last-image", args.last_image),
         ("last_operator", "--last-image", args.last_image),
         ("export_rollback", "--last-image", args.last_image),
+        ("upgrade_by_helm", "--last-image", args.last_image),
+        ("upgrade_by_manifests", "--last-image", args.last_image),
         ("operator_rollback", "--image-0-7", args.image_0_7),
         ("compressed_rollback", "--image-0-7", args.image_0_7),
     ):

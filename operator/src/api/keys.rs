@@ -31,9 +31,9 @@ pub const SEPARATE_COPY: &str = "quorate.io/separate-copy";
 /// Restores a backup under the same name, if the cluster has the ID that the value names. The operator repeats the
 /// annotation on the PVC into which it restores.
 pub const RESTORE: &str = "quorate.io/restore";
-/// Chooses the backup for `bootstrap.fromNewest`. The value is `UID/ID` or `UID/empty`, with the UID of this cluster.
+/// Chooses the backup from which a new cluster starts. The value is `UID/ID` or `UID/empty`, with the UID of this cluster.
 pub(crate) const START_FROM: &str = "quorate.io/start-from";
-/// Ends the condition `NewerBackup` of the cluster with this UID, which keeps its data.
+/// Lets the cluster with this UID keep the data of `bootstrap.fromBackup`, although a newer backup exists.
 pub(crate) const ACCEPT_BOOTSTRAP: &str = "quorate.io/accept-bootstrap";
 
 // --- Requests: annotations that you set on a QuorateBackup ---
@@ -67,11 +67,11 @@ pub const CLIENT_TLS_LABEL: &str = "quorate.io/client-tls";
 pub const PEER_TLS_LABEL: &str = "quorate.io/peer-tls";
 /// On a member's pod: `Optional` if clients need no certificate. Its PVC has this key as an annotation.
 pub const CLIENT_CERT_LABEL: &str = "quorate.io/client-cert";
-/// On a member's pod: `false` while the client Service leaves out the member for its slow disk or its removal, otherwise `true`.
+/// On a member's pod: `false` while the client Service leaves out the member for its slow disk, a partition or its removal, otherwise `true`.
 pub(crate) const SERVING_LABEL: &str = "quorate.io/serving";
 /// On a member's pod: the time at which its label `quorate.io/serving` became `false`.
 pub(crate) const LEFT_SERVICE_ANNOTATION: &str = "quorate.io/left-service";
-/// On a member's pod: the time at which the operator asked the member to move its clients away, before its removal.
+/// On a member's pod: the time at which the operator asked the member to move its clients away, before its removal or in a partition.
 pub(crate) const MOVE_CLIENTS: &str = "quorate.io/move-clients";
 /// On Jobs and backups: the schedule that made them.
 pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
@@ -79,7 +79,7 @@ pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
 pub const VERIFIES_LABEL: &str = "quorate.io/verifies";
 /// On Jobs: the schedule whose backup they verify.
 pub(crate) const VERIFIES_FOR_LABEL: &str = "quorate.io/verifies-for";
-/// On Jobs: the cluster whose `bootstrap.fromNewest` they check.
+/// On Jobs: the cluster whose newest backup they look for, without restoring it.
 pub(crate) const FORECASTS_LABEL: &str = "quorate.io/forecasts";
 /// On Jobs: the schedule whose archive they verify.
 pub(crate) const VERIFIES_ARCHIVE_LABEL: &str = "quorate.io/verifies-archive";
@@ -107,6 +107,8 @@ pub(crate) const COPY: &str = "quorate.io/cluster-annotations";
 /// On the StatefulSet: the last pod template that all members ran. During a rolling update, the operator puts this
 /// template back between restarts, so that a pod that is deleted by accident does not get untested settings.
 pub const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
+/// On the StatefulSet: the pod template as the operator has last written it. The operator puts it back after an edit.
+pub(crate) const WRITTEN_TEMPLATE: &str = "quorate.io/written-template";
 /// On the StatefulSet: the PVC size, owner and `commonMetadata` for which the operator recreated it. Without this record,
 /// a webhook that rounds the size would make the operator recreate the StatefulSet again and again.
 pub(crate) const PURPOSE: &str = "quorate.io/recreated-for";
@@ -145,7 +147,7 @@ pub(crate) const FAILED_RESTORES: &str = "quorate.io/failed-restores";
 pub(crate) const LAST_ENTRY: &str = "quorate.io/last-entry";
 /// On the Job of a restore under the same name: the UID of the PVC that it fills or reads.
 pub(crate) const JOB_CLAIM: &str = "quorate.io/claim-uid";
-/// On the Job of `bootstrap.fromNewest`: the place that it searches.
+/// On a Job that looks for the backups of a new cluster: the place that it searches.
 pub(crate) const SEARCHED: &str = "quorate.io/searched";
 /// On the Job that checks `bootstrap.fromNewest`: a hash of the latest backups at its start.
 pub(crate) const AFTER_BACKUPS: &str = "quorate.io/after-backups";
@@ -178,6 +180,7 @@ pub(crate) const SCRATCH: &str = "quorate.io/scratch-mib";
 /// On an archiver's pod: the resource version of the Secret with its key. A change restarts the archiver.
 pub(crate) const KEY_VERSION: &str = "quorate.io/key-version";
 /// On an archiver's pod: the resource versions of the Secrets with its credentials, as JSON. A change restarts the archiver.
+/// Until the first change, an archiver that an older operator has started has them on its Deployment.
 pub(crate) const CREDENTIAL_VERSIONS: &str = "quorate.io/credential-versions";
 /// On an archiver: an admission policy has refused its pod, or has made the root file system read-only. So the operator
 /// now gives the pod a read-only root, and an `emptyDir` for its temporary files.

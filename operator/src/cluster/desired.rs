@@ -16,6 +16,8 @@ use crate::values::hash;
 
 /// Name of the server's container. Service meshes add containers of their own.
 pub(crate) const CONTAINER: &str = "quorate";
+/// The annotation that `kubectl rollout restart` sets on a pod template.
+pub(crate) const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 
 /// The desired state of a cluster, which validation derives from the spec and the annotations.
 #[derive(Clone, Debug)]
@@ -40,9 +42,6 @@ pub(crate) struct Cluster {
 }
 
 /// The part of the spec that decides about steps.
-///
-/// This type is released, so it cannot gain a field. Further settings reach the decision through
-/// [`Circumstances`](super::decide::Circumstances).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredMembers {
     pub replicas: u32,

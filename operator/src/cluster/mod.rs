@@ -4,7 +4,7 @@
 //!
 //! | phase | does | writes |
 //! |---|---|---|
-//! | `prepare` | turns the stored object into the desired state | defaults and adoptions |
+//! | `prepare` | turns the stored object into the desired state | defaults, adoptions, and the pod template after an edit |
 //! | `observe` | reads the cluster's objects, and asks its members | nothing |
 //! | `secure` | renews certificates, and chooses the TLS ports of the next pod | Secrets; users after the step |
 //! | `apply` | keeps the objects that cannot affect the quorum | Services, labels and the like |
@@ -22,18 +22,18 @@ mod apply;
 mod children;
 mod compression;
 pub mod decide;
-pub(crate) mod desired;
+pub mod desired;
 mod execute;
 mod idle;
 pub mod inventory;
 pub(crate) mod manifests;
 pub(crate) mod observe;
 pub mod observed;
-pub(crate) mod prepare;
+pub mod prepare;
 pub(crate) mod quotas;
-pub(crate) mod replies;
+pub mod replies;
 mod requeue;
-pub(crate) mod secure;
+pub mod secure;
 mod state;
 pub mod status;
 mod switches;
@@ -56,9 +56,6 @@ use self::requeue::{AFTER_STEP, Requeue};
 use self::secure::Security;
 use crate::api::v1alpha1::QuorateCluster;
 use crate::cache::Pass;
-pub use crate::compat::cluster::{
-    bootstrap, build, evidence, plan, reconcile, security, step, validate,
-};
 use crate::metrics;
 use crate::objects::reason;
 use crate::queue::{Key, Next};
@@ -119,6 +116,7 @@ async fn run_phases(
     else {
         return Ok(Outcome { next: Next::Step(AFTER_STEP), has_served: false });
     };
+    Box::pin(apply::edits::put_back(context, &mut subject, Timestamp::now())).await;
     let mut security = Security::load(pass, &subject, secrets).await?;
 
     // Observe: ask the members, with the certificates that the Secrets have now.

@@ -54,7 +54,7 @@ kind!(QuorateUser, GeneratedUser, UserSpec, UserStatus);
     has(self.exportToNamespace) && self.exportToNamespace == oldSelf.exportToNamespace")
     .message("exportToNamespace cannot be changed or removed, because the exported certificate would stay valid; delete the QuorateUser, which revokes the certificate, and create it again"))]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct UserSpec {
+pub struct UserSpec {
     /// The cluster, in the same namespace. It needs `tls.mode`. A change moves the user, with a new certificate.
     pub(crate) cluster_ref: LocalObjectReference,
     /// The Secret that the operator creates, with `endpoint`, `ca.crt`, `tls.crt` and `tls.key`.
@@ -64,7 +64,8 @@ pub(crate) struct UserSpec {
     )]
     #[x_kube(validation = Rule::new("self == oldSelf").message("the Secret of a user cannot change"))]
     pub(crate) secret_name: String,
-    /// Labels and annotations for this Secret alone. They take precedence over the cluster's `commonMetadata`.
+    /// Labels and annotations for the Secret that the operator creates for this user, and for no other Secret. They take
+    /// precedence over the cluster's `commonMetadata`.
     #[serde(default, skip_serializing_if = "CommonMetadata::is_empty")]
     pub(crate) secret_metadata: CommonMetadata,
     /// The namespace of the application, if it is another one. The operator also writes the data to the Secret
@@ -129,7 +130,7 @@ pub enum Access {
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct UserStatus {
+pub struct UserStatus {
     /// Name of the user and its role in the cluster, and common name of its certificate.
     pub(crate) username: String,
     /// `Ready`: the Secret gives access. `Enforced`: the access is limited to `spec.permissions`.

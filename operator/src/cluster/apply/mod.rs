@@ -5,15 +5,20 @@
 //! | `objects` | the Services and other small objects, and the labels and annotations of pods and PVCs |
 //! | `sizes` | the requests of the PVCs |
 //! | `relabel` | `spec.commonMetadata` on existing objects, and the `secretMetadata` of users |
-//! | `slow_disks`, `departures` | the choice of pods in the client Service |
+//! | `slow_disks`, `departures`, `partitions` | the choice of pods in the client Service |
 //! | `forecast` | the Job that tries `bootstrap.fromNewest` while the cluster lives |
+//! | `search` | the Jobs that look for backups before a cluster starts empty |
+//! | `edits` | the StatefulSet's pod template; this runs right after `prepare` |
 //! | `recreate` | nothing in this phase: a dry run tells `decide` whether the StatefulSet can be recreated |
 
 pub(super) mod departures;
+pub(super) mod edits;
 pub(super) mod forecast;
 pub(super) mod objects;
+mod partitions;
 pub(super) mod recreate;
 mod relabel;
+mod search;
 mod sizes;
 pub(super) mod slow_disks;
 
@@ -33,16 +38,26 @@ pub(crate) async fn apply(
     let Subject { object, children, cluster } = subject;
     let of_members = Box::pin(async {
         let unlabelled = relabel::relabel(client, cluster, children, security.own_secrets()).await;
-        let admits_clients = security.admits_clients(cluster);
+        let admits_clients = security.admits_clients(cluster) && seen.start.gate.withheld.is_none();
         let mut failures = objects::apply(client, cluster, children, seen, admits_clients).await;
         failures.extend(unlabelled.failures);
+        failures.extend(search::keep(client, subject, &seen.start.searches).await);
         let unresized = sizes::resize(client, cluster, children, &mut failures).await;
         let job_error = || pods::pod_error("jobs.", cluster.spec.jobs.as_ref()?);
         let hint = unresized.or_else(job_error).or(unlabelled.refusal);
         (failures, hint.or_else(|| cluster.spec.common_metadata.hint("commonMetadata")))
     });
-    let ((failures, hint), forecast) =
-        tokio::join!(of_members, forecast::keep(client, object, cluster));
+    let of_backups = async {
+        let schedules = forecast::read_schedules(client, cluster).await;
+        (forecast::keep(client, object, cluster, &schedules).await, schedules.ok())
+    };
+    let ((failures, hint), (forecast, schedules)) = tokio::join!(of_members, of_backups);
     let is_due = recreate::is_due(client, cluster, children, &seen.observed).await;
-    Applied { failures, is_set_outdated: is_due == Ok(true), hint: is_due.err().or(hint), forecast }
+    Applied {
+        failures,
+        is_set_outdated: is_due == Ok(true),
+        hint: is_due.err().or(hint),
+        forecast,
+        schedules,
+    }
 }

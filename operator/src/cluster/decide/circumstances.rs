@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 
+use super::gate::Gate;
 use super::growth;
 use super::wait::Wait;
 use crate::api::keys::{ADOPTED_FROM, SEPARATE_COPY};
@@ -15,7 +16,7 @@ use crate::cluster::manifests::{self, successor};
 use crate::cluster::observed::Ordinal;
 use crate::cluster::state::{Applied, Observation, Subject};
 
-/// The facts and settings of a decision that the released types `Observed` and `DesiredMembers` have no field for.
+/// The facts and settings of a decision besides those in `Observed` and `DesiredMembers`.
 ///
 /// The planner's model test builds this value itself, so give a new field a value there too.
 #[derive(Clone, Debug, Default)]
@@ -41,6 +42,7 @@ pub struct Circumstances {
     /// Whether the next PVC would get another StorageClass than the spec names.
     pub(crate) is_class_outdated: bool,
     pub(crate) unbound: UnboundClaims,
+    pub(crate) gate: Gate,
 }
 
 impl Circumstances {
@@ -62,6 +64,7 @@ impl Circumstances {
                 .as_ref()
                 .is_some_and(|set| successor::has_other_class(cluster, set)),
             unbound: children.unbound(),
+            gate: seen.start.gate.clone(),
             is_separation_asked: is_separation_asked(object, children),
             origin: children.origin(&cluster.namespace),
             must_roll_first: must_roll_first(subject),

@@ -8,18 +8,22 @@
 //! | a restore under the same name has its data | a step of `restore` (earlier steps run beside those below) |
 //! | members deny the operator | wait, unless the cluster is new and switches to TLS |
 //! | the next PVC would get an outdated size, class or owner | recreate the StatefulSet |
+//! | a new cluster would serve no data, or old data, beside its backups | wait at the `gate` |
 //! | `members` has a step: form, recover, repair, roll or scale | that step |
 //! | a peer URL has the wrong scheme | change the scheme; this also precedes a new learner |
 //! | otherwise | the reason of `members` or of TLS to wait, if there is one |
 
-pub(crate) mod bootstrap;
+pub mod bootstrap;
 pub(crate) mod circumstances;
-pub(crate) mod evidence;
+pub mod evidence;
+pub(crate) mod gate;
 mod growth;
 pub(crate) mod members;
+pub(crate) mod replacement;
 mod restore;
 pub(super) mod rollback;
-pub(crate) mod step;
+pub(crate) mod search;
+pub mod step;
 #[cfg(test)]
 mod tests;
 pub(crate) mod wait;
@@ -33,11 +37,10 @@ use self::step::{Plan, RestoreStep, Step};
 use self::wait::Wait;
 use super::children::UnboundClaims;
 use super::desired::DesiredMembers;
-use super::observed::{Observed, Set};
+use super::observed::{Observed, Ordinal, Set};
 use super::secure::progress::{Progress, blocked};
 use crate::api::reasons;
 use crate::api::v1alpha1::{Hold, Phase, RestoreStatus};
-pub use crate::compat::cluster::decide::{Decision, decide};
 
 /// The time after which a recorded step has certainly ended: the timeouts of the status write and of the step, plus a
 /// margin of one second.
@@ -94,6 +97,21 @@ pub(crate) fn next_step(
     }
 }
 
+/// Returns the voter whose removal is the next step, if a user has asked for that removal. Its clients move away first.
+pub(crate) fn next_departure(
+    desired: &DesiredMembers,
+    observed: &Observed,
+    circumstances: &Circumstances,
+    now: Timestamp,
+) -> Option<Ordinal> {
+    let Plan::Do(Step::RemoveMember { ordinal, id }) = plan(desired, observed, circumstances, now)
+    else {
+        return None;
+    };
+    let is_asked = desired.replace_member == Some(id) || ordinal >= desired.replicas;
+    (is_asked && observed.voters().any(|voter| voter.id == id)).then_some(ordinal)
+}
+
 /// Returns the status of a restore that cannot go on during a hold.
 fn held(mut status: RestoreStatus, hold: Hold) -> RestoreStatus {
     if !status.phase.is_final() {
@@ -126,6 +144,7 @@ fn for_members(
         desired.recover = observed.cluster_id;
     }
     let plan = plan(&desired, observed, circumstances, now);
+    let plan = circumstances.gate.amend(plan, &desired, observed);
     match (plan, circumstances.origin.clone()) {
         (Plan::Wait(Wait::ForeignClaims { uid }), Some(from)) => {
             Plan::Wait(Wait::CopiedClaims { uid, from })

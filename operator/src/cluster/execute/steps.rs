@@ -17,16 +17,16 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::executor::{Executor, StepError};
-use crate::api::keys::{
-    CLUSTER_LABEL, MOVE_CLIENTS, RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE,
-};
+use crate::api::keys::{CLUSTER_LABEL, RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE};
 use crate::api::v1alpha1::{QuorateCluster, Snapshot, Store};
 use crate::backup::volume::join_archiver;
 use crate::cluster::apply::departures::Clients;
+use crate::cluster::apply::edits::rules::{intended, note_written};
+use crate::cluster::apply::objects::ask_to_move_clients;
 use crate::cluster::apply::recreate::recreate;
 use crate::cluster::decide::step::Step;
 use crate::cluster::manifests::{self, jobs};
-use crate::cluster::observe::backups::key_of;
+use crate::cluster::observe::backups::{key_of, name_namesakes};
 use crate::cluster::observed::{Ordinal, Restore};
 use crate::member_client::{MemberClient, leading};
 use crate::objects::{Find as _, belongs_to, delete_params};
@@ -39,9 +39,13 @@ impl Executor<'_> {
             Step::CreateSeed => self.create::<ConfigMap>(manifests::seed(self.cluster)).await,
             Step::DeleteSeed => self.delete_map(&self.cluster.seed_name()).await,
             Step::StartRestore { snapshot } => self.start_restore(snapshot).await,
+            Step::DiscardRestore { uid } => {
+                self.delete::<PersistentVolumeClaim>(&self.cluster.claim_name(0), uid, None).await
+            }
             Step::CreateSet { replicas } => {
-                let set =
+                let mut set =
                     manifests::stateful_set(self.cluster, *replicas, self.children.generation());
+                note_written(&mut set);
                 self.create::<StatefulSet>(set).await?;
                 self.delete_restore().await
             }
@@ -177,7 +181,7 @@ impl Executor<'_> {
 
     async fn start_restore(&self, snapshot: &Snapshot) -> Result<(), StepError> {
         let Snapshot { name, target } = snapshot;
-        let from_newest = self.object.spec.bootstrap.from_newest.as_ref();
+        let from_newest = self.seen.start.newest.as_ref();
         // Delete the earlier Job first. Otherwise a later reconcile could take its success as proof that a new PVC is
         // filled.
         self.delete_earlier_job().await?;
@@ -203,6 +207,9 @@ impl Executor<'_> {
             }
         };
         let spec = job.spec.get_or_insert_default();
+        if from_newest.is_some() {
+            name_namesakes(&self.context.client, self.cluster, spec).await;
+        }
         join_archiver(&self.context.client, &self.cluster.namespace, target, spec).await?;
         self.create::<Job>(json!(job)).await
     }
@@ -286,6 +293,7 @@ impl Executor<'_> {
     async fn patch_template(&self, template: Value, settled: Value) -> Result<(), StepError> {
         let mut object = serde_json::to_value(self.set()?).expect("an object has string keys");
         object["spec"]["template"] = template;
+        note_written(&mut object);
         object["metadata"]["annotations"][SETTLED_TEMPLATE] = settled;
         if let Some(annotations) = object["metadata"]["annotations"].as_object_mut() {
             annotations.retain(|_, value| !value.is_null());
@@ -300,8 +308,10 @@ impl Executor<'_> {
 
     async fn offer_template(&self) -> Result<(), StepError> {
         let set = self.set()?;
-        let current =
-            serde_json::to_string(&set.spec.template).expect("a template has string keys");
+        // An edit that the operator has not undone yet must not become the template that worked.
+        let unedited =
+            self.children.edits.remaining.as_ref().map(|_| intended(&self.cluster.spec, set));
+        let current = json!(unedited.as_ref().unwrap_or(set).spec.template).to_string();
         let settled = set.annotations().get(SETTLED_TEMPLATE).cloned().unwrap_or(current);
         self.patch_template(self.template(), json!(settled)).await
     }
@@ -321,19 +331,14 @@ impl Executor<'_> {
     async fn move_clients(&self, ordinal: Ordinal) -> Result<(), StepError> {
         let name = self.cluster.pod_name(ordinal);
         let Some(pod) = self.api::<Pod>().find(&name).await? else { return Ok(()) };
-        let now = Timestamp::now();
-        let reason = match Clients::of(&pod, self.cluster.spec.service.drain_s(), now) {
+        match Clients::of(&pod, self.cluster.spec.service.drain_s(), Timestamp::now()) {
             Clients::Gone => return Ok(()),
-            Clients::Arriving => "is leaving the Service",
-            Clients::Moving => "is moving its clients",
+            Clients::Arriving | Clients::Moving => {}
             Clients::Connected => {
-                let metadata = json!({"uid": pod.uid(), "annotations": {MOVE_CLIENTS: now}});
-                let patch = Patch::Merge(json!({"metadata": metadata}));
-                self.api::<Pod>().patch(&name, &PatchParams::default(), &patch).await?;
-                "is moving its clients"
+                ask_to_move_clients(&self.context.client, self.cluster, &pod).await?;
             }
-        };
-        Err(StepError::TooEarly(format!("the pod {name} {reason}")))
+        }
+        Err(StepError::MovingClients)
     }
 
     fn member(&self) -> Result<&MemberClient, StepError> {

@@ -39,7 +39,7 @@ impl Protection<'_> {
 
 /// Returns whether a user has got a certificate from the cluster that it names now. `secret` has its `secretName`.
 ///
-/// Either proof may be missing: a restored user has no status, and somebody may have deleted the Secret.
+/// Either proof may be missing: a restored user has no status, and an administrator may have deleted the Secret.
 pub(crate) fn has_certificate(user: &QuorateUser, secret: Option<&Secret>) -> bool {
     let cluster = Some(&user.spec.cluster_ref.name);
     let is_proof = |secret: &Secret| {
@@ -57,6 +57,14 @@ pub(crate) fn refusal(cluster: &str) -> String {
         "the user gets no certificate, because the cluster {cluster} does not check permissions, so that any \
          certificate has full access; set auth.enabled in the cluster, or accept full access with the permission \
          {{prefix: \"\", access: ReadWrite}}"
+    )
+}
+
+/// Returns the message for a user with limited permissions that has a certificate, while auth is off.
+pub(crate) fn warning(cluster: &str) -> String {
+    format!(
+        "the certificate is not limited to spec.permissions: it has full access, which a deletion of this user does \
+         not end; set auth.enabled in the cluster {cluster}"
     )
 }
 

@@ -4,6 +4,7 @@ mod bootstrap;
 mod cache;
 mod cluster;
 mod faults;
+mod gate;
 mod growth;
 mod kubernetes;
 mod restore;
@@ -30,7 +31,8 @@ pub(crate) use self::growth::Limit;
 
 /// The parts of the cluster object that the model does not change.
 static CLUSTER: LazyLock<Cluster> = LazyLock::new(|| {
-    let spec = serde_json::from_value(json!({"storage": {"size": "1Gi"}}));
+    let tls = json!({"mode": "Disabled", "peers": "Disabled"});
+    let spec = serde_json::from_value(json!({"storage": {"size": "1Gi"}, "tls": tls}));
     validate(&QuorateCluster::new("demo", spec.expect("the spec is complete")), Limits::default())
 });
 
@@ -47,6 +49,8 @@ pub(crate) struct Requests {
     pub(crate) from_newest: Option<String>,
     /// The ID in the annotation `start-from`.
     pub(crate) choice: Option<String>,
+    /// Whether the cluster has the annotation `accept-bootstrap`.
+    pub(crate) accepts: bool,
 }
 
 /// The content of a disk.

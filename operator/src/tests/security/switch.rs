@@ -1,20 +1,20 @@
 //! The defaults for TLS, the live switch, downgrades, and members that refuse the operator.
 
 use k8s_openapi::jiff::Timestamp;
-use quorate_operator::api::security::AuthStatus;
-use quorate_operator::cluster::decide::{Circumstances, decide};
-use quorate_operator::cluster::observed::{Claim, Disk, Id, Member, Observed, Pod, Report, Set};
-use quorate_operator::cluster::security::ports::{Ports, Schemes};
-use quorate_operator::cluster::security::progress::{Progress, Refusal, Replies};
-use quorate_operator::cluster::security::settings::{
-    Current, Switches, data_version, refuse_old_image,
-};
-use quorate_operator::cluster::step::{Plan, Step};
-use quorate_operator::cluster::validate::{Cluster, refuse_version};
 use quorate_proto::etcdserverpb::{StatusResponse, TlsStatus};
 use serde_json::{Value, json};
 
 use super::cluster;
+use crate::api::v1alpha1::AuthStatus;
+use crate::cluster::decide::step::{Plan, Step};
+use crate::cluster::decide::{Circumstances, next_step};
+use crate::cluster::desired::{Cluster, Ports, Schemes};
+use crate::cluster::observed::{Claim, Disk, Id, Member, Observed, Pod, Report, Set};
+use crate::cluster::replies::{Refusal, Replies};
+use crate::cluster::secure::ports::Gates;
+use crate::cluster::secure::progress::Progress;
+use crate::cluster::secure::settings::{Current, Switches, data_version, refuse_old_image};
+use crate::values::refuse_version;
 
 const SECURE: Ports = Ports { client: Schemes::Tls, peer: Schemes::Tls, is_cert_optional: false };
 
@@ -35,7 +35,7 @@ fn spec(tag: &str, tls: &Value) -> Cluster {
 
 impl World {
     fn new() -> Self {
-        let cluster = spec("0.1.0", &json!({}));
+        let cluster = spec("0.1.0", &json!({"mode": "Disabled"}));
         let mut observed =
             Observed { cluster_id: Some(Id(9)), has_quorum: true, ..Observed::default() };
         for at in 0..3 {
@@ -75,7 +75,7 @@ impl World {
         assert!(apply_level == 2 || !self.offered.ports.has_tls(), "version 0.1 got TLS flags");
         let pod = Pod {
             uid: String::new(),
-            template: self.offered.wanted.template.clone(),
+            template: self.offered.desired.template.clone(),
             created_at: Timestamp::UNIX_EPOCH,
             is_running: true,
             is_ready: true,
@@ -95,13 +95,15 @@ impl World {
 
     /// Plans as a reconcile does, takes the step, and checks that all members can still reach each other.
     fn turn(&mut self) -> Plan {
-        let settled_template = self.settled.as_ref().map(|it| it.wanted.template.clone());
-        let template = self.offered.wanted.template.clone();
+        let settled_template = self.settled.as_ref().map(|it| it.desired.template.clone());
+        let template = self.offered.desired.template.clone();
         self.observed.set = Some(Set { replicas: 3, template, settled_template, is_current: true });
         let templates = self.pods.iter().chain([&self.offered]).chain(&self.settled);
         let in_play: Vec<Ports> = templates.map(|template| template.ports).collect();
-        let switches =
-            Switches::new(&self.cluster.spec, Current { in_play: &in_play, ..Current::default() });
+        let switches = Switches::from_spec(
+            &self.cluster.spec,
+            Current { in_play: &in_play, ..Current::default() },
+        );
         let unusable = |is_tls| if is_tls { Schemes::Plain } else { Schemes::Tls };
         for ports in &in_play {
             assert_ne!(ports.client, unusable(switches.client.dials_tls()));
@@ -122,7 +124,7 @@ impl World {
         };
         let next =
             cluster.clone().with_ports(switches.next(progress.gates()), switches.peer.dials_tls());
-        let planned = decide(
+        let planned = next_step(
             &Progress { cluster: &next, ..progress },
             &Circumstances::default(),
             Timestamp::MAX,
@@ -169,8 +171,11 @@ fn reversed_switches_keep_members_connected() {
             json!({"mode": "Operator", "allowPlaintext": true}),
             Ports { client: Schemes::Both, ..SECURE },
         ),
-        (json!({"peers": "Required"}), Ports { client: Schemes::Plain, ..SECURE }),
-        (json!({"peers": "Disabled"}), Ports::default()),
+        (
+            json!({"mode": "Disabled", "peers": "Required"}),
+            Ports { client: Schemes::Plain, ..SECURE },
+        ),
+        (json!({"mode": "Disabled", "peers": "Disabled"}), Ports::default()),
     ];
     for seed in quorate_seeds::seeds(200) {
         let (mut world, mut rng) = (World::new(), fastrand::Rng::with_seed(seed));
@@ -203,12 +208,12 @@ fn tls_follows_the_roll_of_the_image() {
 #[test]
 fn failing_peer_tls_stops_a_reversible_switch() {
     let mut world = World::new();
-    world.cluster = spec("0.2.0", &json!({"peers": "Required"}));
+    world.cluster = spec("0.2.0", &json!({"mode": "Disabled", "peers": "Required"}));
     assert!((0..30).any(|_| matches!(world.turn(), Plan::Do(Step::SetPeerScheme { .. }))));
     world.replies.statuses.get_mut(&0).unwrap().peer_tls =
         Some(TlsStatus { stale_connections: 1, ..TlsStatus::default() });
     assert_eq!((world.finish(), world.replies.https.len()), ((0, "SwitchingTls"), 1));
-    world.cluster = spec("0.2.0", &json!({"peers": "Disabled"}));
+    world.cluster = spec("0.2.0", &json!({"mode": "Disabled", "peers": "Disabled"}));
     world.turn();
     assert!(world.replies.https.is_empty());
 }
@@ -240,22 +245,29 @@ fn member_that_refuses_is_never_removed() {
 fn denied_operator_takes_no_step() {
     let mut world = World::new();
     (world.observed.has_quorum, world.observed.cluster_id) = (false, None);
-    world.cluster = spec("0.2.0", &json!({}));
+    world.cluster = spec("0.2.0", &json!({"mode": "Disabled"}));
     world.replies.refusals.insert(0, Refusal::Denied(String::new()));
     assert_eq!(world.finish(), (0, "AccessDenied"));
 }
 
 #[test]
+fn smallest_spec_demands_certificates_on_both_ports() {
+    let switches = Switches::from_spec(&cluster(json!({})).spec, Current::default());
+    assert_eq!(switches.next(Gates { may_start: true, have_dialers_moved: true }), SECURE);
+}
+
+#[test]
 fn only_new_clusters_default_to_peer_tls() {
-    for (tag, has_own_image, in_play, expected) in [
-        ("0.2.0", true, &[][..], Schemes::Tls),
-        ("0.2.0", false, &[], Schemes::Plain),
-        ("0.1.0", true, &[], Schemes::Plain),
-        ("0.2.0", true, &[Ports::default()], Schemes::Plain),
+    for (tag, is_secret_name_taken, in_play, expected) in [
+        ("0.2.0", false, &[][..], Schemes::Tls),
+        ("custom", false, &[], Schemes::Tls),
+        ("0.2.0", true, &[], Schemes::Plain),
+        ("0.1.0", false, &[], Schemes::Plain),
+        ("0.2.0", false, &[Ports::default()], Schemes::Plain),
         ("0.2.1", false, &[SECURE], Schemes::Tls),
     ] {
-        let current = Current { in_play, has_own_image, ..Current::default() };
-        let found = Switches::new(&spec(tag, &json!({})).spec, current);
+        let current = Current { in_play, is_secret_name_taken, ..Current::default() };
+        let found = Switches::from_spec(&spec(tag, &json!({"mode": "Disabled"})).spec, current);
         assert_eq!(
             (found.peer.target, found.client.target),
             (expected, Schemes::Plain),
@@ -273,12 +285,18 @@ fn ports_open_only_after_auth_has_switched() {
         let auth = enabled.map(|enabled| AuthStatus { enabled, ..AuthStatus::default() });
         let current = Current {
             in_play: &[SECURE],
-            has_own_image: true,
             has_data: true,
             auth: auth.as_ref(),
+            ..Current::default()
         };
-        assert_eq!(Switches::new(&optional.spec, current).is_cert_optional, enabled == Some(true));
-        let target = Switches::new(&cluster(json!({})).spec, current).client.target;
+        assert_eq!(
+            Switches::from_spec(&optional.spec, current).is_cert_optional,
+            enabled == Some(true)
+        );
+        let target =
+            Switches::from_spec(&cluster(json!({"tls": {"mode": "Disabled"}})).spec, current)
+                .client
+                .target;
         assert_eq!(target == Schemes::Plain, enabled == Some(false));
     }
 }
@@ -288,7 +306,7 @@ fn auth_stays_until_pods_require_certificates() {
     let spec = cluster(json!({"tls": {"mode": "Operator"}})).spec;
     for is_cert_optional in [true, false] {
         let in_play = &[SECURE, Ports { is_cert_optional, ..SECURE }];
-        let switches = Switches::new(&spec, Current { in_play, ..Current::default() });
+        let switches = Switches::from_spec(&spec, Current { in_play, ..Current::default() });
         assert_eq!(switches.may_switch_auth(false), !is_cert_optional);
     }
 }
@@ -316,7 +334,7 @@ fn rollback_goes_one_version_at_a_time() {
             // This operator cannot know what a later version writes.
             ("0.9.0", (0, 10), true),
         ] {
-            let version = data_version(&spec(tag, &json!({})).spec, ran, level);
+            let version = data_version(&spec(tag, &json!({"mode": "Disabled"})).spec, ran, level);
             assert_eq!(
                 refuse_version(tag, version).is_some(),
                 is_refused,
@@ -337,7 +355,7 @@ fn downgrade_needs_level_one_without_tls() {
         ("0.0.9", (0, 2), Some(1), false, true),
         ("0.3.0", (0, 2), Some(1), true, false),
     ] {
-        let spec = spec(tag, &json!({})).spec;
+        let spec = spec(tag, &json!({"mode": "Disabled"})).spec;
         let refusal = refuse_old_image(&spec, level, has_tls)
             .or(refuse_version(tag, data_version(&spec, ran, level)));
         assert_eq!(refusal.is_some(), is_refused, "{tag} {ran:?} {level:?} {has_tls}");
