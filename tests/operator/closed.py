@@ -220,7 +220,9 @@ class ClosedScenarios:
             undo.callback(kubectl, "delete", "qc", name, "--ignore-not-found")
             with self.cluster("spring", 1), tempfile.NamedTemporaryFile("w") as file:
                 ctl("spring", "put", "kept", "yes")
-                json.dump(minimal(name), file)
+                chosen = minimal(name)
+                chosen["spec"]["tls"] = {"peers": "Disabled"}
+                json.dump(chosen, file)
                 file.flush()
                 importing = command("import", name, "-f", file.name, "--from=http://spring:2379")
                 output = run("sh", "-c", '"$@" 2>&1', "sh", *importing, timeout=300)

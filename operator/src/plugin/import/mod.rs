@@ -140,6 +140,10 @@ fn create_placeholder(kubectl: &Kubectl, name: &str, manifest: &Value) -> Result
     if spec["storage"]["size"].is_null() {
         spec["storage"]["size"] = json!(SIZE_DEFAULT);
     }
+    // Only the mode `Disabled` fits this setting, so the operator would refuse the placeholder with the default mode.
+    if spec.at("/tls/peers") == "Disabled" && spec.at("/tls/mode").is_null() {
+        spec["tls"]["mode"] = json!("Disabled");
+    }
     // Each attempt has its own PVC, so the snapshot of an earlier attempt is never restored.
     let claim = format!("{name}-import-{:x}", Timestamp::now().as_millisecond());
     let snapshot = json!({"name": SNAPSHOT, "target": {"volumeClaim": {"name": claim}}});
@@ -253,11 +257,8 @@ fn start(
     if spec != json!({}) {
         progress(&format!("adding to the spec: {spec}"));
     }
-    if spec.at("/tls/mode") == "Disabled" {
-        progress(
-            "warning: like the source, the cluster is open to every pod. Write `tls: {mode: Disabled}` into your manifests \
-             until you switch to TLS, as docs/kubernetes/security.md describes.",
-        );
+    if let Some(remedy) = spec::remedy_if_open(chosen, &spec) {
+        progress(&format!("warning: like the source, the cluster is open to every pod. {remedy}"));
     }
     spec["paused"] = json!(false);
     let patch = json!({"metadata": annotations(&record), "spec": spec});

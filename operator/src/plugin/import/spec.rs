@@ -81,6 +81,21 @@ pub(super) fn additions(
     Ok(patch)
 }
 
+/// Returns how to close the cluster, if the `added` settings admit clients without any credentials.
+pub(super) fn remedy_if_open(chosen: &Value, added: &Value) -> Option<&'static str> {
+    let has_auth = [chosen, added].iter().any(|spec| spec.at("/auth/enabled") == true);
+    if added.at("/tls/mode") == "Disabled" {
+        Some(
+            "Write `tls: {mode: Disabled}` into your manifests until you switch to TLS, as \
+             docs/kubernetes/security.md describes.",
+        )
+    } else if added.at("/tls/clientAuth") == "Optional" && !has_auth {
+        Some("Give the clients a certificate, and then set `tls.clientAuth: Required`.")
+    } else {
+        None
+    }
+}
+
 /// Returns whether the user's spec has a setting that works only with TLS for clients.
 fn asks_for_tls(chosen: &Value) -> bool {
     let mut fields = chosen["tls"].as_object().into_iter().flat_map(|tls| tls.keys());
@@ -109,6 +124,17 @@ mod tests {
         assert_eq!(added(json!({"tls": {"mode": "Operator"}})), json!({}));
         assert_eq!(added(json!({"tls": {"allowPlaintext": true}})), json!({}));
         assert_eq!(added(json!({"auth": {"enabled": true}})), json!({}));
+    }
+
+    #[test]
+    fn each_open_result_has_a_remedy() {
+        let is_open = |has_tls, has_client_cert, has_auth| {
+            let source = Survey { has_tls, has_client_cert, has_auth, ..Survey::default() };
+            let added = additions(&json!({}), &source, Some("s")).unwrap();
+            remedy_if_open(&json!({}), &added).is_some()
+        };
+        assert!(is_open(false, false, false) && is_open(true, false, false));
+        assert!(!is_open(true, true, false) && !is_open(true, false, true));
     }
 
     #[test]
