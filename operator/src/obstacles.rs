@@ -3,6 +3,10 @@
 //! Some causes appear only in Events. The API server has no index for them, so each request makes it read all Events of
 //! the namespace. Every pod is pending for a while, so this module asks only about an object that is overdue.
 
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
 use k8s_openapi::api::core::v1::{
     ContainerStateWaiting, LocalObjectReference, PersistentVolumeClaim, Pod, PodStatus, Secret,
 };
@@ -10,6 +14,7 @@ use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::ListParams;
 use kube::{Api, Client, Resource, ResourceExt as _};
+use tokio::time::Instant;
 
 use crate::job_state::{node_of, pod_condition};
 use crate::objects::Find as _;
@@ -20,6 +25,9 @@ use crate::values::is_object_name;
 const SETUP_TIME_MAX: SignedDuration = SignedDuration::from_secs(30);
 /// A controller creates the pods of a new object within this time.
 const CREATION_TIME_MAX: SignedDuration = SignedDuration::from_secs(10);
+
+/// The shortest time between two reads of the Events of one PVC.
+const CLAIM_READ_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The reasons of the Events with which the kubelet reports that a pod has its volumes and its sandbox.
 const AFTER_SETUP: [&str; 4] = ["Pulling", "Pulled", "Created", "Started"];
@@ -84,20 +92,39 @@ fn is_failure(event: &Occurrence) -> bool {
     event.reason.contains("Failed")
 }
 
-/// Returns why the PVC of a pod gets no volume, if that is what the scheduler waits for.
+/// Returns why the PVC of a pod gets no volume, if the scheduler waits for a provisioner.
 ///
-/// A PVC is also unbound while its pod lacks a node for any other reason. The scheduler tells these apart only in words.
+/// Only the PVC's Events name a missing StorageClass or the error of a provisioner. For any other pod without a node, the
+/// scheduler's words are the whole cause.
 pub(crate) async fn of_claim(
     client: &Client,
     pod: &Pod,
     claim: &PersistentVolumeClaim,
 ) -> Option<String> {
     let is_unbound = claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_none());
-    let is_blamed = unscheduled(pod)?.to_ascii_lowercase().contains("volume");
-    if !(is_unbound && is_blamed && is_older(pod, SETUP_TIME_MAX)) {
+    let words = unscheduled(pod)?;
+    let awaits_provisioner = words.contains("unbound immediate") || words.contains("VolumeBinding");
+    if !(is_unbound && awaits_provisioner && is_older(pod, SETUP_TIME_MAX)) {
         return None;
     }
-    Some(warning(client, claim).await?.1)
+    let uid = claim.uid()?;
+    if let Some((_, known)) = recent_claim_warnings().get(&uid) {
+        return known.clone();
+    }
+    let found = warning(client, claim).await.map(|(_, note)| note);
+    recent_claim_warnings().insert(uid, (Instant::now(), found.clone()));
+    found
+}
+
+/// The time at which the Events of a PVC were read, and its warning, by the UID of the PVC.
+type ClaimWarnings = BTreeMap<String, (Instant, Option<String>)>;
+
+/// A waiting cluster is reconciled every few seconds. The warnings only fill a message, so they are kept in memory.
+fn recent_claim_warnings() -> MutexGuard<'static, ClaimWarnings> {
+    static WARNINGS: Mutex<ClaimWarnings> = Mutex::new(BTreeMap::new());
+    let mut warnings = WARNINGS.lock().unwrap_or_else(PoisonError::into_inner);
+    warnings.retain(|_, (read, _)| read.elapsed() < CLAIM_READ_INTERVAL);
+    warnings
 }
 
 /// Returns why a pod is pending.
@@ -252,16 +279,24 @@ mod tests {
         assert_eq!(requests.load(Ordering::Relaxed), 0);
     }
 
-    #[tokio::test]
-    async fn events_of_a_pvc_are_read_only_if_the_scheduler_has_long_waited_for_it() {
+    #[tokio::test(start_paused = true)]
+    async fn events_of_a_pvc_are_read_once_a_minute_and_only_for_an_overdue_provisioner() {
         const UNBOUND: &str = "pod has unbound immediate PersistentVolumeClaims";
         let (client, requests) = serving(&[("ProvisioningFailed", "no such class")]);
         let claim = from_value(json!({"metadata": metadata(900), "spec": {}})).unwrap();
-        for pod in [without_node(900, "Insufficient cpu"), without_node(5, UNBOUND)] {
+        for pod in [
+            without_node(900, "Insufficient cpu"),
+            without_node(900, "didn't find available persistent volumes to bind"),
+            without_node(5, UNBOUND),
+        ] {
             assert_eq!(of_claim(&client, &pod, &claim).await, None);
         }
         assert_eq!(requests.load(Ordering::Relaxed), 0);
-        let cause = of_claim(&client, &without_node(900, UNBOUND), &claim).await;
-        assert_eq!(cause.as_deref(), Some("no such class"));
+        for (pause_s, expected_requests) in [(0, 1), (59, 1), (2, 2)] {
+            tokio::time::advance(Duration::from_secs(pause_s)).await;
+            let cause = of_claim(&client, &without_node(900, UNBOUND), &claim).await;
+            assert_eq!(cause.as_deref(), Some("no such class"));
+            assert_eq!(requests.load(Ordering::Relaxed), expected_requests);
+        }
     }
 }
