@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt as _;
+use quorate_proto::jobs::REFUSES_STALE_VARIABLE;
 use serde_json::json;
 
 use super::backoff::SecretVersions;
@@ -68,6 +69,7 @@ pub(super) fn deployment(
     let mut job =
         job::following(cluster, schedule.store(), args, scratch_mib(schedule, cluster, found));
     job::args_of(&mut job).insert(3, format!("--listen=$({ADDRESS}):{ARCHIVER_PORT}"));
+    refuse_stale_saves(&mut job, cluster, found);
     job::name_lineage(&mut job, schedule);
     if guards_plaintext {
         job::guard_plaintext(&mut job);
@@ -178,6 +180,22 @@ pub(super) fn credential_secrets(
     backoff::secrets_of(cluster, Store::plain(&schedule.spec.target))
 }
 
+/// Lets a `snapshot save` that a person types in the archiver's pod fail without a quorum, as it does on a host.
+///
+/// That is not worth a restart, so an archiver that lacks the variable gets it with its next image.
+fn refuse_stale_saves(job: &mut JobSpec, cluster: &QuorateCluster, found: Option<&Deployment>) {
+    let pod = found.and_then(|found| found.spec.template.spec.as_ref());
+    let would_restart = pod.is_some_and(|pod| {
+        let mut variables =
+            job::container(pod).into_iter().flat_map(|container| container.env.iter().flatten());
+        let has_variable = variables.any(|variable| variable.name == REFUSES_STALE_VARIABLE);
+        !has_variable && job::runs(pod, &settings::image(cluster))
+    });
+    if !would_restart {
+        job::set_variable(job, REFUSES_STALE_VARIABLE, "true");
+    }
+}
+
 /// `Recreate` waits until the old pod is gone, which a pod on a dead node never is. Two archivers may share an archive,
 /// so only a volume of one node needs that wait.
 ///
@@ -275,6 +293,21 @@ mod tests {
     }
 
     #[test]
+    fn running_archiver_refuses_stale_saves_only_with_its_next_image() {
+        let built =
+            |tag, found| deployment(&schedule("uid"), &cluster(tag, 1), found, Form::default());
+        let refuses =
+            |archiver: &Deployment| json!(archiver).to_string().contains(REFUSES_STALE_VARIABLE);
+        let mut inherited = built("0.8.0", None);
+        let env =
+            inherited.spec.template.spec.as_mut().unwrap().containers[0].env.as_mut().unwrap();
+        env.retain(|variable| variable.name != REFUSES_STALE_VARIABLE);
+        assert_eq!(built("0.8.0", Some(&inherited)).spec, inherited.spec);
+        let upgraded = built("0.9.0", Some(&inherited));
+        assert!(refuses(&upgraded) && refuses(&built("0.9.0", Some(&upgraded))));
+    }
+
+    #[test]
     fn archiver_has_the_pod_of_a_job() {
         let (mut schedule, mut cluster) = (schedule("11111111-1111"), cluster("0.2.0", 1));
         schedule.spec.continuous = serde_json::from_value(json!({"interval": "1s"})).unwrap();
@@ -292,9 +325,9 @@ mod tests {
             assert_eq!(pod["containers"][0][field], job["containers"][0][field], "{field}");
         }
         let env = pod["containers"][0]["env"].as_array().unwrap();
-        let mut of_job = job["containers"][0]["env"].as_array().unwrap().clone();
-        of_job.retain(|variable| variable["name"] != "SNAPSHOT_REFUSES_STALE");
-        assert_eq!(env[..env.len() - 1], of_job);
+        let of_job = job["containers"][0]["env"].as_array().unwrap();
+        assert!(of_job.iter().all(|variable| env.contains(variable)), "{env:?}");
+        assert_eq!(env.len(), of_job.len() + 1, "only the pod's address is added");
         let args = [
             "snapshot",
             "follow",

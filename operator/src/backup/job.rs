@@ -24,8 +24,8 @@ use super::settings;
 use crate::api::keys::{CLIENT_PORT, SCRATCH, VOLUME_LABEL};
 pub use crate::api::keys::{SCHEDULE_LABEL, VERIFIES_LABEL};
 use crate::api::v1alpha1::{
-    Encryption, PodSettings, QuorateBackupSchedule, QuorateCluster, ReplacedId, SecretEntry, Store,
-    Target,
+    Encryption, Image, PodSettings, QuorateBackupSchedule, QuorateCluster, ReplacedId, SecretEntry,
+    Store, Target,
 };
 use crate::pods;
 use crate::values::hash;
@@ -199,6 +199,13 @@ pub(super) fn settings_hash(cluster: &QuorateCluster, store: Store) -> String {
 
 pub(super) fn container(pod: &PodSpec) -> Option<&Container> {
     pod.containers.iter().find(|container| container.name == CONTAINER)
+}
+
+/// Returns whether a pod has this image. Only the tags count, because a webhook may redirect a pod to another registry.
+pub(super) fn runs(pod: &PodSpec, image: &Image) -> bool {
+    let found = container(pod).and_then(|container| Image::parse(container.image.as_ref()?));
+    let tag = |image: &Image| Some(image.tag.as_ref()?.split('@').next()?.to_owned());
+    found.is_some_and(|found| tag(&found) == tag(image))
 }
 
 /// Returns the value of a flag, whose name ends with `=`.

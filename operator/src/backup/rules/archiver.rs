@@ -13,6 +13,7 @@ use super::draft::{Draft, PATIENCE_S};
 use crate::api::keys::{ARCHIVER_LABEL, ARCHIVER_PORT, KEY_VERSION, READ_ONLY_ROOT};
 use crate::api::v1alpha1::{Image, QuorateCluster};
 use crate::backup::archiver::{Form, deployment, pod_annotation};
+use crate::backup::job::runs;
 use crate::backup::observed::{Access, ArchiverPod, Restart, Surroundings};
 use crate::backup::plan::{Action, Answer};
 use crate::backup::settings::{self, knows_archives};
@@ -114,13 +115,6 @@ pub(super) fn report(draft: &mut Draft) {
 fn saves_bases_with(saves: &CronJob, image: &Image) -> bool {
     let pod = saves.spec.job_template.spec.as_ref().and_then(|job| job.template.spec.as_ref());
     pod.is_some_and(|pod| job::flag(pod, job::ARCHIVE_FLAG).is_some() && runs(pod, image))
-}
-
-/// Compares tags only, because a webhook may redirect a pod to another registry.
-fn runs(pod: &PodSpec, image: &Image) -> bool {
-    let found = job::container(pod).and_then(|container| Image::parse(container.image.as_ref()?));
-    let tag = |image: &Image| Some(image.tag.as_ref()?.split('@').next()?.to_owned());
-    found.is_some_and(|found| tag(&found) == tag(image))
 }
 
 fn run(
