@@ -151,8 +151,8 @@ pub struct NetworkPolicy {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SecurityStatus {
-    /// What the most open member asks of a client: `Plaintext` and `AnonymousTLS` admit everybody, `MutualTLS` needs a
-    /// certificate, and `TLS+Auth` a user.
+    /// The credentials that the most open member demands. `Plaintext` and `AnonymousTLS` admit everybody, `MutualTLS` needs
+    /// a certificate, and `TLS+Auth` a user.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub access: Option<String>,
     /// Whether members accept plaintext only because the cluster has adopted the PVCs of a plaintext cluster.

@@ -174,8 +174,8 @@ fn advance(observed: &ObservedBackup, plan: &mut Plan, now: Timestamp) -> Backup
             (Some(End::Failed), Some(text))
         }
         // One `kubectl apply` may create the backup just before the schedule. The Job has stored nothing yet, so its
-        // deletion loses nothing. The backup fails only in the next pass, because nobody would stop the Job of a failed
-        // backup if this deletion did not succeed.
+        // deletion loses nothing. The backup fails only in the next pass, because the operator does not stop the Job of
+        // a failed backup, and this deletion may not succeed.
         Some(run) if has_not_begun(run) && plaintext_refusal(observed).is_some() => {
             plan.require(Action::delete(&run.job));
             (None, None)

@@ -30,7 +30,7 @@ use crate::cluster::observed::{Observed, Restore};
 /// The type of the condition.
 pub(crate) const WITHHELD: &str = "Withheld";
 
-/// The reasons of the condition [`WITHHELD`]. Of several searches, the one with the last reason decides.
+/// The reasons of the condition [`WITHHELD`]. If several searches give a reason, the last in this list counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Cause {
     Searching,

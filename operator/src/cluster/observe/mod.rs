@@ -11,6 +11,7 @@
 //! | [`connections_and_disks`] | the links between members, and their slow disks | the next pod's template is known |
 //! | [`restore::request`] | the request to restore this cluster, and its Job | the objects were applied |
 
+pub(crate) mod attempt;
 pub(crate) mod backups;
 mod dialers;
 pub(super) mod lost_restore;

@@ -6,7 +6,7 @@ use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 use quorate_proto::targets::EMPTY_CHOICE;
 
-use super::start::state_of;
+use super::attempt::state_of;
 use crate::api::keys::{FORECASTS_LABEL, SEARCHED, START_FROM};
 use crate::api::v1alpha1::{FromNewest, QuorateBackupSchedule};
 use crate::backup::Outcome;

@@ -6,8 +6,8 @@
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::jiff::Timestamp;
 use kube::{Api, Client, ResourceExt as _};
-use quorate_proto::jobs::Fault;
 
+use super::attempt::state_of;
 use super::backups::{find_backup, key_of};
 use super::lost_restore;
 use super::search::Searches;
@@ -200,24 +200,6 @@ fn setting(cluster: &Cluster, newest: Option<&FromNewest>, choice: Option<&str>)
     }
 }
 
-pub(crate) fn state_of(job: &Job, outcome: Outcome) -> AttemptState {
-    let Outcome { end, message, remark, is_stuck, fault, failure, success, .. } = outcome;
-    match end {
-        None if is_stuck => AttemptState::Stuck(remark.or(message).unwrap_or_default()),
-        None => AttemptState::Running,
-        Some(End::Complete) => AttemptState::Succeeded(success.unwrap_or_default()),
-        Some(_) => {
-            let mut report = failure.unwrap_or_default();
-            report.fault = fault.or(Some(Fault::Other));
-            report.message = message;
-            let conditions = job.status.iter().flat_map(|it| it.conditions.iter().flatten());
-            let changes = conditions.filter_map(|condition| condition.last_transition_time.clone());
-            let time = changes.chain(job.creation_timestamp()).map(|time| time.0).max();
-            AttemptState::Failed(time.unwrap_or(Timestamp::UNIX_EPOCH), report)
-        }
-    }
-}
-
 /// Reads the Job of `bootstrap.fromBackup`. Call this only for a new cluster, because used PVCs have newer data than
 /// the backup.
 async fn read_from_backup(
@@ -294,7 +276,7 @@ mod tests {
 
     use http::{Request, Response};
     use kube::client::Body;
-    use quorate_proto::jobs::{Report, Warning, WarningKind};
+    use quorate_proto::jobs::{Fault, Report, Warning, WarningKind};
     use serde_json::{Value, json};
 
     use super::*;

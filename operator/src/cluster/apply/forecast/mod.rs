@@ -15,7 +15,7 @@ use crate::api::v1alpha1::{FromNewest, QuorateBackupSchedule, QuorateCluster, RE
 use crate::backup::volume::join_archiver;
 use crate::backup::{Outcome, backoff, secret_versions};
 use crate::cluster::desired::Cluster;
-use crate::cluster::observe::start::state_of;
+use crate::cluster::observe::attempt::state_of;
 use crate::job_state::JobFailure;
 use crate::objects::{Find as _, belongs_to, delete_exactly, find_for_cluster, reason};
 

@@ -17,8 +17,8 @@
 //! - A deletion that writes its notes after W does not rely on W's snapshot either. If it has written them before, W
 //!   does not rely on its snapshot.
 //!
-//! It would not suffice for W to avoid only the snapshots without a manifest. Of the snapshots A, B and C, a slow deletion
-//! of B may rely on C. If the deletion of C then relied on A, a later deletion of A could still rely on B.
+//! It would not suffice for W to avoid only the snapshots without a manifest. With three snapshots A, B and C, a slow
+//! deletion of B may rely on C. If the deletion of C then relied on A, a later deletion of A could still rely on B.
 //!
 //! A command that may not rely on an older base needs a copy of its own snapshot, and refuses if it cannot store one.
 //!
