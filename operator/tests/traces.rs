@@ -40,7 +40,7 @@ async fn answer(request: Request<Body>) -> Result<Response<Body>, Infallible> {
         (&Method::GET, "demo") if request.uri().path().contains("quorateclusters") => {
             (StatusCode::OK, cluster().to_string().into_bytes())
         }
-        (&Method::GET, "pods" | "persistentvolumeclaims") => {
+        (&Method::GET, "pods" | "persistentvolumeclaims" | "jobs" | "quoratebackupschedules") => {
             (StatusCode::OK, json!({"metadata": {}, "items": []}).to_string().into_bytes())
         }
         (&Method::GET, _) => {
