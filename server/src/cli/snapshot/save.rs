@@ -14,7 +14,7 @@ use super::{
 };
 use crate::cli::ctl::login;
 use crate::storage::backup::Image;
-use crate::tools::backup::archive::{Linking, find_linking};
+use crate::tools::backup::archive::{Linking, find_linking, is_inner_base};
 use crate::tools::backup::commands::delete::{self, ArchiveChoice, DeleteRequest};
 use crate::tools::backup::commands::error::{CommandError, SnapshotError, failed};
 use crate::tools::backup::commands::save::{self, BumpHasher, SaveRequest, SaveSource};
@@ -206,6 +206,9 @@ pub(in crate::cli) async fn save_file(
 async fn refuse_base(place: &Location, keyring: &Keyring) -> Result<(), CommandError> {
     let refused =
         |reason: String| Err(failed(&format!("replace {place}"))(io::Error::other(reason)));
+    if is_inner_base(place) {
+        return refused("it is a base inside an archive; give another name".to_owned());
+    }
     let archives = match find_linking(place, keyring).await {
         Ok(Linking::Found(archives)) => archives,
         Ok(Linking::Unmounted(archive)) => {

@@ -141,8 +141,13 @@ fn unmounted_archive_keeps_its_base() -> Outcome {
         let texts = ["nothing was deleted", "mount that volume", "--archive=none"];
         assert_fails(&mut it.command(&["delete", "saved/deep/only.db"]), &texts)?;
         it.assert_not_replaced("saved/deep/only.db")?;
+
+        // Release 0.8 wrote no manifest, so only the flag names the archive.
+        let flag = format!("--archive={}", it.archive);
+        std::fs::remove_file(it.path("saved/deep/only.db.json"))?;
+        assert_fails(&mut it.command(&["delete", "saved/deep/only.db", &flag]), &texts)?;
         std::fs::rename(&detached, &mount_point)?;
-        it.assert_outlives("saved/deep/only.db", &[], revisions)?;
+        it.assert_outlives("saved/deep/only.db", &[&flag], revisions)?;
     }
     Ok(())
 }
@@ -153,6 +158,8 @@ fn base_inside_an_archive_is_no_snapshot_to_delete() -> Outcome {
     it.followed()?.stop()?;
     let bases = it.files("bases")?;
     assert_fails(it.command(&["delete"]).arg(&bases[0]), &["inside an archive", "--archive=none"])?;
+    let saved = run_to_end(&mut it.ctl_save(&bases[0].display().to_string()), COMMAND_DEADLINE)?;
+    assert!(saved.code != Some(0) && saved.text.contains("inside an archive"), "{}", saved.text);
     assert_eq!(it.files("bases")?, bases);
     Ok(())
 }

@@ -486,7 +486,8 @@ async fn store_copies(archive: &Archive, review: &mut Review) -> Result<(), Arch
         drop(snapshot);
         archive.open_base(&copy).await?;
         let reason = match review.has_precautionary_copy {
-            true => "an older snapshot has no manifest, as during its deletion".to_owned(),
+            true => "without its manifest, an older snapshot counts as one that may be deleted now"
+                .to_owned(),
             false => format!("no other intact base leads to revision {}", link.identity.revision),
         };
         review.warnings.push(format!("{reason}, so the archive keeps a copy of the snapshot"));

@@ -31,7 +31,7 @@ const FOLDERS_MAX: usize = 100;
 pub(crate) enum Linking {
     /// The archives that link the snapshot, or may do so.
     Found(Vec<Archive>),
-    /// The manifest names this archive, whose volume seems not to be mounted.
+    /// The manifest or the user names this archive, whose volume seems not to be mounted.
     Unmounted(Location),
 }
 
@@ -46,7 +46,7 @@ impl Linking {
                 archives[0], archives[1]
             ),
             Self::Unmounted(archive) => format!(
-                "its manifest names {archive}, which lies in an empty directory; mount that volume, or add \
+                "the path of its archive {archive} ends in an empty directory; mount that volume, or add \
                  --archive=none if the archive is gone"
             ),
         };
@@ -139,6 +139,15 @@ fn unless_closed<T: Default>(result: Result<T, ArchiveError>) -> Result<T, Archi
 }
 
 impl Archive {
+    /// Refuses if the volume of this archive seems not to be mounted.
+    pub(crate) fn check_mounted(&self) -> Result<(), ArchiveError> {
+        let location = self.folder.location();
+        match seems_unmounted(location) {
+            true => Linking::Unmounted(location.clone()).into_only().map(drop),
+            false => Ok(()),
+        }
+    }
+
     /// Whether a link leads to a snapshot, or cannot be read and so may lead to it.
     async fn may_link(&self, snapshot: &Location) -> Result<bool, ArchiveError> {
         let Ok(relative) = self.relative(snapshot) else { return Ok(false) };

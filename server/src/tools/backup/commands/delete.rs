@@ -103,6 +103,14 @@ pub(crate) async fn delete(
         host.warn(&text);
         report.warnings.push(Warning::new(WarningKind::Other, &text));
     }
+    // The snapshot may have no manifest, so the flag is the only sign of an archive that cannot be checked.
+    if let (ArchiveChoice::Named(named), None) = (archive, &linking)
+        && searches
+        && presence == Presence::Snapshot
+    {
+        let action = format!("check the archive of {place}, so nothing was deleted");
+        named.check_mounted().map_err(|error| CommandError::Archive { action, error })?;
+    }
     match (&linking, expiry) {
         (Some(archive), _) => {
             deletion.delete_base(archive, &deletion.prepare(archive).await?, report).await?
