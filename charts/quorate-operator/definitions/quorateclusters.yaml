@@ -4689,7 +4689,9 @@ spec:
                 description: The state of TLS and auth.
                 properties:
                   access:
-                    description: "What the most open member asks of a client: `Plaintext` and `AnonymousTLS` admit everybody, `MutualTLS` needs a certificate, and `TLS+Auth` a user."
+                    description: >-
+                      The credentials that the most open member demands. `Plaintext` and
+                      `AnonymousTLS` admit everybody, `MutualTLS` needs a certificate, and `TLS+Auth` a user.
                     type: string
                   auth:
                     description: The state of auth. Absent without client TLS.
