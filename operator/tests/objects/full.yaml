@@ -317,7 +317,6 @@
     ownerReferences:
     - apiVersion: quorate.io/v1alpha1
       blockOwnerDeletion: true
-      controller: true
       kind: QuorateCluster
       name: demo
       uid: uid
@@ -404,4 +403,3 @@
         - name: data
           persistentVolumeClaim:
             claimName: data-demo-0
-    ttlSecondsAfterFinished: 86400

@@ -302,7 +302,6 @@
     ownerReferences:
     - apiVersion: quorate.io/v1alpha1
       blockOwnerDeletion: true
-      controller: true
       kind: QuorateCluster
       name: demo
       uid: uid
@@ -374,4 +373,3 @@
         - name: data
           persistentVolumeClaim:
             claimName: data-demo-0
-    ttlSecondsAfterFinished: 86400
