@@ -2,7 +2,7 @@
 //!
 //! The Job runs `quorate snapshot resume`, which fills the first PVC from the newest state in the target. Only the Job
 //! reads the target, so only the Job can start empty. These rules also apply to any other new cluster once a user has
-//! chosen a backup at its [gate](super::gate).
+//! chosen a backup at its gate, which `gate.rs` describes.
 //!
 //! ```text
 //! new cluster -> Running -> Complete                    the StatefulSet starts on the first PVC

@@ -1,4 +1,4 @@
-//! Reads the schedules of a new cluster without `fromNewest`, and the Jobs that [search](search) their targets.
+//! Reads the schedules of a new cluster without `fromNewest`, and the Jobs that [search] their targets.
 
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::jiff::Timestamp;
