@@ -30,6 +30,8 @@ pub(crate) struct Cluster {
     pub(crate) flags: Vec<String>,
     /// The settings that the operator turns on by variables.
     pub(crate) switches: ConfigSwitches,
+    /// The present quota of the store: `config.quotaBytes`, or else the one that the operator has derived.
+    pub(crate) quota_bytes: u64,
     pub(crate) storage_bytes: u64,
     pub(crate) desired: DesiredMembers,
     /// The UID of the deleted cluster whose PVCs this cluster adopts.

@@ -19,6 +19,7 @@
 //! `decide::wait::Wait`.
 
 mod apply;
+pub(crate) mod backend_quota;
 mod children;
 mod compression;
 pub mod decide;

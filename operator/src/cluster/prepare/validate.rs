@@ -86,6 +86,7 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         spec: spec.clone(),
         flags,
         switches: switches::turned_on(spec, defaults),
+        quota_bytes: bytes(&spec.config.quota_bytes).unwrap_or(0),
         storage_bytes,
         desired,
         adopts: annotation(ADOPT_CLAIMS),
