@@ -13,6 +13,17 @@ pub const UNKNOWN: &str = "quorate-unknown-members";
 /// In a response of `Status`: present if the member's state store is compressed, so that release 0.7 would refuse it.
 pub const COMPRESSED: &str = "quorate-store-compressed";
 
+/// In a response of `Status`, from release 0.9 on: the bytes of the quota that no compaction can free.
+pub const LIVE_BYTES: &str = "quorate-live-bytes";
+/// In a response of `Status`, from release 0.9 on: the size of the file system that holds the member's data directory.
+/// It is missing until the member has measured it.
+pub const DISK_BYTES: &str = "quorate-disk-bytes";
+
+/// Returns the decimal number under `key`.
+pub fn read_number(metadata: &MetadataMap, key: &str) -> Option<u64> {
+    metadata.get(key)?.to_str().ok()?.parse().ok()
+}
+
 /// Returns the valid IDs under `key`.
 pub fn read(metadata: &MetadataMap, key: &str) -> Vec<u64> {
     let text = metadata.get(key).and_then(|value| value.to_str().ok()).unwrap_or_default();

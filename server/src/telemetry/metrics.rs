@@ -84,9 +84,15 @@ metrics! {
         db_file_bytes: IntGauge = "quorate_state_store_file_bytes", "Size of the state store's file.";
         disk_free_bytes: IntGaugeVec =
             "quorate_disk_free_bytes", "Free space on the file system.", ["holds"];
+        disk_size_bytes: IntGaugeVec =
+            "quorate_disk_size_bytes", "Size of the file system.", ["holds"];
         disk_low_bytes: IntGaugeVec =
             "quorate_disk_low_bytes", "Free space below which the NOSPACE alarm is raised.", ["holds"];
         quota_bytes: IntGauge = "etcd_server_quota_backend_bytes", "Size at which writes are refused.";
+        quota_configured_bytes: IntGauge =
+            "quorate_quota_configured_bytes", "Quota in the member's file or flag, which may not count yet.";
+        quota_file_invalid: IntGauge =
+            "quorate_backend_quota_file_invalid", "1 while the file with the store's quota is unusable.";
         alarms: IntGaugeVec =
             "etcd_debugging_server_alarms", "1 for each raised alarm.", ["server_id", "alarm_type"];
     }

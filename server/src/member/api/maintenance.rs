@@ -119,7 +119,12 @@ impl MaintenanceService {
         {
             response.metadata_mut().insert(SNAPSHOT_QUEUE, steps.into());
         }
-        if self.context.handle().has_compressed_store() {
+        let handle = self.context.handle();
+        response.metadata_mut().insert(member_metadata::LIVE_BYTES, handle.live_bytes().into());
+        if let Some(disk) = handle.data_disk() {
+            response.metadata_mut().insert(member_metadata::DISK_BYTES, disk.total_bytes.into());
+        }
+        if handle.has_compressed_store() {
             response.metadata_mut().insert(member_metadata::COMPRESSED, 1.into());
         }
         response

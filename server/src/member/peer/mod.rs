@@ -219,6 +219,7 @@ impl Peers {
             apply_level: APPLY_LEVEL,
             // Only a state snapshot has data that needs a level.
             level: 0,
+            quota: None,
         }
     }
 

@@ -373,7 +373,7 @@ impl PeerRpc for Service {
     }
 
     async fn ping(&self, _: Request<PingRequest>) -> Result<Response<PingReply>, Status> {
-        let mut reply = Response::new(PingReply {});
+        let mut reply = Response::new(PingReply::default());
         repair::write_report(self.member.get().map(|member| &member.handle), reply.metadata_mut());
         if let Some(report) = self.member.get().and_then(|member| member.handle.disks().own()) {
             disks::write(report, reply.metadata_mut());

@@ -110,6 +110,7 @@ impl Worker {
             }
         };
         self.handle.publish_tight_disk(space.data.is_tight() || space.log.is_tight());
+        self.handle.publish_data_disk(space.data);
         let event = Event::FreeSpace { is_low: space.is_low() };
         if space.is_low() {
             self.handle.queue().push_event(event);
@@ -120,6 +121,7 @@ impl Worker {
         let metrics = &self.metrics.space;
         for (holds, space) in [("data", space.data), ("log", space.log)] {
             metrics.disk_free_bytes.with_label_values(&[holds]).set(size(space.free_bytes));
+            metrics.disk_size_bytes.with_label_values(&[holds]).set(size(space.total_bytes));
             metrics.disk_low_bytes.with_label_values(&[holds]).set(size(space.low_bytes()));
         }
     }

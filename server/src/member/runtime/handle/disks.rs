@@ -3,13 +3,17 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use parking_lot::Mutex;
+
 use super::Handle;
 use crate::logic::replica::SpaceLeft;
+use crate::storage::free_space::FreeSpace;
 
 #[derive(Default)]
 pub(super) struct DiskFacts {
     is_compressed: AtomicBool,
     is_tight: AtomicBool,
+    data_disk: Mutex<Option<FreeSpace>>,
 }
 
 impl Handle {
@@ -20,6 +24,15 @@ impl Handle {
 
     pub(in crate::member::runtime) fn publish_compressed(&self, is_compressed: bool) {
         self.shared.storage.facts.is_compressed.store(is_compressed, Relaxed);
+    }
+
+    /// Returns the last measurement of the file system that holds the data directory.
+    pub(crate) fn data_disk(&self) -> Option<FreeSpace> {
+        *self.shared.storage.facts.data_disk.lock()
+    }
+
+    pub(in crate::member::runtime) fn publish_data_disk(&self, space: FreeSpace) {
+        *self.shared.storage.facts.data_disk.lock() = Some(space);
     }
 
     pub(in crate::member::runtime) fn space_left(&self) -> SpaceLeft {
