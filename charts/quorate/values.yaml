@@ -4,7 +4,7 @@ fullnameOverride: ""
 # The other values, besides `backup`, are the fields of a QuorateCluster: `kubectl explain qc.spec` describes each.
 replicas: 3
 storage:
-  # The default `config.quotaBytes` of 2Gi can need 10Gi. Set that size in production, or a quota of 1536Mi.
+  # This size gives a quota of 2Gi, which can need 10Gi. Set at least that size in production; the quota is then a fifth of it.
   size: 8Gi
 
 # For all objects that the operator makes for this cluster, PVCs included.

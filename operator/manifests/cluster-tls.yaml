@@ -7,6 +7,4 @@ metadata:
 spec:
   replicas: 3
   storage:
-    size: 1Gi                        # five times the quota
-  config:
-    quotaBytes: 200Mi                # for a trial; the default of 2Gi can need 10Gi
+    size: 1Gi                        # for a trial; the quota is a fifth of this

@@ -12,10 +12,8 @@ metadata:
 spec:
   replicas: 3
   storage:
-    size: 10Gi                       # five times the quota
+    size: 10Gi                       # the quota is a fifth of this
     # storageClassName: ssd          # cannot change later
-  config:
-    quotaBytes: 2Gi
   tls: {mode: Operator}
   auth: {enabled: true}
   networkPolicy: {enabled: true}

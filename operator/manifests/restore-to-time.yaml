@@ -6,7 +6,7 @@ metadata:
 spec:
   replicas: 3
   storage:
-    size: 10Gi                       # enough for the default quota of 2Gi
+    size: 10Gi                       # gives a quota of 2Gi
   bootstrap:
     fromBackup:
       archive:

@@ -76,6 +76,8 @@ pub(crate) fn leading<'a>(members: &'a Members, observed: &Observed) -> Option<&
 pub(crate) struct MemberReply {
     pub(crate) status: StatusResponse,
     pub(crate) is_compressed: bool,
+    /// Whether the member's release reads its quota from a file. The same release began to report the live bytes.
+    pub(crate) reads_quota_file: bool,
 }
 
 impl MemberClient {
@@ -129,7 +131,8 @@ impl MemberClient {
             tokio::time::timeout(CALL_TIMEOUT, client.status(StatusRequest::default())).await;
         let reply = reply.map_err(|_| Status::deadline_exceeded("no response"))??;
         let is_compressed = reply.metadata().contains_key(member_metadata::COMPRESSED);
-        Ok(MemberReply { status: reply.into_inner(), is_compressed })
+        let reads_quota_file = reply.metadata().contains_key(member_metadata::LIVE_BYTES);
+        Ok(MemberReply { status: reply.into_inner(), is_compressed, reads_quota_file })
     }
 
     /// # Errors

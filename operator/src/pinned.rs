@@ -51,8 +51,12 @@ fn objects(spec: Value, target: Value) -> Value {
 
 #[test]
 fn minimal_spec_keeps_its_objects() {
-    let spec =
-        json!({"storage": {"size": "1Gi"}, "image": {"repository": "quorate", "tag": "0.1.0"}});
+    // The CRDs before 0.9 have stored this quota in each cluster.
+    let spec = json!({
+        "storage": {"size": "1Gi"},
+        "image": {"repository": "quorate", "tag": "0.1.0"},
+        "config": {"quotaBytes": "2Gi"},
+    });
     check("minimal", objects(spec, json!({"volumeClaim": {"name": "backups"}})));
 }
 

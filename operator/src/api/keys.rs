@@ -116,6 +116,15 @@ pub(crate) const PURPOSE: &str = "quorate.io/recreated-for";
 pub(crate) const PURPOSE_CLASS: &str = "quorate.io/recreated-for-class";
 /// On a member's pod: the version of the quota file. The change makes the kubelet update that file at once.
 pub(crate) const QUOTA_VERSION: &str = "quorate.io/quota-version";
+/// On a pod template that mounts the file `backend-quota`, and on its pods: the quota that the hash of their settings covers.
+/// The real quota may have changed since, without a restart.
+pub(crate) const HASHED_QUOTA: &str = "quorate.io/hashed-quota";
+/// On a member's pod: the bytes of a changed quota. The change makes the kubelet update the file `backend-quota` at once.
+pub(crate) const DELIVERED_QUOTA: &str = "quorate.io/delivered-quota";
+/// On a PVC: the quota of its cluster, and whether the operator has derived it, as JSON. A derived quota never falls below a derived record.
+pub(crate) const QUOTA_RECORD: &str = "quorate.io/backend-quota";
+/// On a PVC: its member has last responded as a release before 0.9, which needs a restart for another quota.
+pub(crate) const QUOTA_BY_FLAG: &str = "quorate.io/quota-by-flag";
 /// On a PVC: the member that stored its data there.
 pub const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
 /// On a PVC: the bytes to which the operator has last set its request. The operator lowers no other request.

@@ -314,8 +314,8 @@ pub(crate) fn restoring(
     args: Vec<String>,
     volume: &str,
 ) -> JobSpec {
-    let [claim_mib, quota_mib] =
-        [&cluster.spec.storage.size, &cluster.spec.config.quota_bytes].map(settings::mib);
+    let claim_mib = settings::mib(&cluster.spec.storage.size);
+    let quota_mib = settings::quota_mib(cluster);
     let copies = store.staged_copies();
     let (downloads, is_ample) = (copies > 0, claim_mib >= (2 + copies) * quota_mib);
     let mut settings = settings::of_restore(

@@ -8,6 +8,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::api::reasons;
 use crate::api::v1alpha1::{Image, PodAdditions, PodSettings, QuorateCluster, Scheduling};
+use crate::cluster::backend_quota::rule::{FORMER_DEFAULT_BYTES, quota_for_volume};
 use crate::values::{bytes, refuse_version, version};
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
@@ -43,8 +44,8 @@ pub(super) fn of_job(cluster: &QuorateCluster, scratch_mib: Option<u64>) -> PodS
 
         resources.requests.get_or_insert_default().extend(size(scratch_mib));
         if had_limit {
-            let quota_mib = mib(&cluster.spec.config.quota_bytes);
-            resources.limits.get_or_insert_default().extend(size(scratch_mib.max(2 * quota_mib)));
+            let limit_mib = scratch_mib.max(2 * quota_mib(cluster));
+            resources.limits.get_or_insert_default().extend(size(limit_mib));
         }
     }
     resources.merge_from(own.resources);
@@ -103,6 +104,30 @@ pub(super) fn snapshot_mib(cluster: &QuorateCluster) -> u64 {
     let members = cluster.status.iter().flat_map(|status| &status.members);
     let mib = members.filter_map(|member| member.db_size).max().unwrap_or(0).unsigned_abs() >> 20;
     (mib + mib / 4 + 1).next_multiple_of(SCRATCH_STEP_MIB)
+}
+
+/// Returns the most data that a snapshot of this cluster, or for it, should have.
+///
+/// A derived quota is that of the status, unless the volumes of the spec allow more. Restored data gets at least the former
+/// default.
+pub(super) fn quota_mib(cluster: &QuorateCluster) -> u64 {
+    if let Some(explicit) = &cluster.spec.config.quota_bytes {
+        return mib(explicit);
+    }
+    let reported = cluster.status.as_ref().and_then(|status| bytes(status.quota_bytes.as_ref()?));
+    let of_spec = bytes(&cluster.spec.storage.size).map(quota_for_volume);
+    reported.into_iter().chain(of_spec).fold(FORMER_DEFAULT_BYTES, u64::max).div_ceil(1 << 20)
+}
+
+/// Returns the scratch space for the data of a former cluster, whose size is unknown.
+///
+/// A derived quota may be far larger than any node's ephemeral storage, and the Job's pod would then never run. So the
+/// present data serves as the estimate.
+pub(crate) fn former_data_mib(cluster: &QuorateCluster) -> u64 {
+    match &cluster.spec.config.quota_bytes {
+        Some(explicit) => mib(explicit),
+        None => snapshot_mib(cluster).max(FORMER_DEFAULT_BYTES >> 20),
+    }
 }
 
 pub(super) fn mib(size: &Quantity) -> u64 {

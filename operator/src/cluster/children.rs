@@ -14,6 +14,7 @@ use kube::api::ObjectMeta;
 use quorate_proto::member_exit::OWN_WRITES_PHRASE;
 
 use super::apply::edits::rules::Edits;
+use super::backend_quota::QuotaFacts;
 use super::decide::evidence;
 use super::decide::rollback::Mark;
 use super::desired::{CONTAINER, Ports};
@@ -311,11 +312,13 @@ impl Children {
         self.claims.iter().find(|claim| claim.name_any() == name)
     }
 
-    /// Returns the limits that the existing PVCs put on the spec: their size, and the version that last ran on them.
+    /// Returns the limits that the existing PVCs put on the spec: their size, the version that last ran on them, and
+    /// their quota.
     pub(crate) fn limits(&self, uid: &str) -> Limits {
         Limits {
             claims_bytes_max: self.claims_bytes_max(uid),
             version: evidence::cluster_version(self.observed_claims(uid).values()),
+            quota: QuotaFacts::of(self, uid),
         }
     }
 

@@ -30,8 +30,11 @@ pub(crate) struct Cluster {
     pub(crate) flags: Vec<String>,
     /// The settings that the operator turns on by variables.
     pub(crate) switches: ConfigSwitches,
-    /// The present quota of the store: `config.quotaBytes`, or else the one that the operator has derived.
+    /// The present quota of the store: `config.quotaBytes`, or else the one that the operator has derived. It is 0 if the
+    /// spec has an invalid one.
     pub(crate) quota_bytes: u64,
+    /// The quota that the hash of the template covers. See [`delivery`](super::backend_quota::delivery).
+    pub(crate) hashed_quota: String,
     pub(crate) storage_bytes: u64,
     pub(crate) desired: DesiredMembers,
     /// The UID of the deleted cluster whose PVCs this cluster adopts.
@@ -85,6 +88,10 @@ impl Cluster {
 
     pub(crate) fn seed_name(&self) -> String {
         format!("{}-seed", self.name)
+    }
+
+    pub(crate) fn backend_quota_name(&self) -> String {
+        format!("{}-backend-quota", self.name)
     }
 
     pub(crate) fn restore_name(&self) -> String {

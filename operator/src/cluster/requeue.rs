@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::apply::backend_quota::keeps_file;
 use super::apply::forecast::rules::Forecast;
 use super::decide::Choice;
 use super::decide::step::Plan;
@@ -65,7 +66,9 @@ impl Requeue<'_> {
                 // The monitor needs the auth revision, which only a reconcile with fresh reads has, because only it
                 // compares users.
                 pass.end_if_cached().await;
-                Idle { forecast_key: self.forecast.key_version.clone(), ..idle }
+                let Subject { children, cluster, .. } = self.subject;
+                let quota_map = keeps_file(cluster, children).then(|| cluster.backend_quota_name());
+                Idle { quota_map, forecast_key: self.forecast.key_version.clone(), ..idle }
                     .start(pass.server(), due)
             }
         }

@@ -42,6 +42,8 @@ pub(crate) struct Observation {
     pub(crate) replies: Replies,
     /// The responding members whose state store is compressed.
     pub(crate) compressed: BTreeSet<Ordinal>,
+    /// The responding members whose release does not read the file with the quota.
+    pub(crate) without_quota_file: BTreeSet<Ordinal>,
     /// Set if the member list comes from a disk that was rolled back.
     pub(crate) rollback: Option<Rollback>,
     /// The PVCs that are known to be rolled back, from this observation or an earlier one.

@@ -20,11 +20,11 @@ use crate::api::v1alpha1::{
     ArchiveStatus, BootstrapPhase, QuorateBackup, QuorateBackupSchedule, QuorateCluster,
     QuorateQuota, QuorateUser, RECOVERABLE,
 };
+use crate::cluster::backend_quota::flag_bytes;
 use crate::values;
 
 /// More users or quotas than this would fill the screen.
 const NAMES_MAX: usize = 8;
-const QUOTA_FLAG: &str = "--quota-backend-bytes=";
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -218,25 +218,22 @@ fn security(cluster: &QuorateCluster, now: Timestamp) -> Vec<Row> {
     vec![row("Client TLS", clients), row("Certificates", certificates)]
 }
 
-/// Takes the quota from the pods and the capacity from the PVCs, because a change of the spec may never reach either.
+/// Takes the quota from the members' reports and the capacity from the PVCs, because a change of the spec may never reach
+/// either. An operator before 0.9 reports no quota, and gives it to the pods as a flag.
 fn space(cluster: &QuorateCluster, pods: &[Pod], claims: &[PersistentVolumeClaim]) -> String {
     let sizes = cluster.status().members.iter().filter_map(|member| member.db_size);
+    let flags = pods.iter().filter_map(|pod| flag_bytes(pod.spec.as_ref()?));
+    let reported = cluster.status().quota_bytes.as_ref().and_then(values::bytes);
     let mut text = format!(
         "{} of a quota of {}, on volumes of {}",
         sizes.max().map_or("an unknown part".to_owned(), size),
-        size_range(pods.iter().filter_map(quota_bytes)),
+        reported.map_or_else(|| size_range(flags), values::quantity),
         size_range(claims.iter().filter_map(capacity_bytes)),
     );
     if let Some(small_storage) = cluster.condition("SmallStorage") {
         text += &format!("; {}", small_storage.message);
     }
     text
-}
-
-fn quota_bytes(pod: &Pod) -> Option<u64> {
-    let containers = pod.spec.as_ref()?.containers.iter();
-    let args = containers.flat_map(|container| container.args.iter().flatten());
-    args.rev().find_map(|arg| arg.strip_prefix(QUOTA_FLAG))?.parse().ok()
 }
 
 fn capacity_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
@@ -456,6 +453,10 @@ mod tests {
             let expected = format!("an unknown part of a quota of 2Gi, on volumes of {volumes}");
             assert_eq!(space(&cluster, &pods, &claims[..count]), expected);
         }
+
+        // The flag is outdated once the members have read another quota from their file.
+        let grown: QuorateCluster = object(json!({"spec": spec, "status": {"quotaBytes": "3Gi"}}));
+        assert!(space(&grown, &pods, &claims).contains("a quota of 3Gi,"));
     }
 
     #[test]

@@ -9,7 +9,6 @@ use serde_json::Value;
 use crate::api::crds;
 use crate::api::v1alpha1::QuorateCluster;
 use crate::cluster::prepare::validate::{Limits, validate};
-use crate::values::bytes;
 
 /// Returns each object with the name of its file.
 fn samples() -> Vec<(String, Value)> {
@@ -101,12 +100,9 @@ fn samples_pass_the_validation() {
 }
 
 #[test]
-fn volumes_hold_their_quota() {
-    for file in ["production.yaml", "cluster-full.yaml", "cluster-tls.yaml"] {
-        let cluster: QuorateCluster =
-            serde_json::from_value(sample(file, "QuorateCluster")).unwrap();
-        let quota = bytes(&cluster.spec.config.quota_bytes).unwrap();
-        assert!(bytes(&cluster.spec.storage.size).unwrap() >= 5 * quota, "{file}");
+fn samples_leave_the_quota_to_the_volumes() {
+    for (file, object) in samples() {
+        assert!(object["spec"]["config"]["quotaBytes"].is_null(), "{file}");
     }
 }
 

@@ -24,6 +24,8 @@ const RETIRED: &[&str] = &[
     // Up to release 0.8, a cluster was open to every pod by default, and an omitted value turned its users off.
     "crd QuorateCluster v1alpha1.spec.tls.mode default \"Disabled\"",
     "crd QuorateCluster v1alpha1.spec.auth.enabled default false",
+    // Up to release 0.8, the quota did not follow the volumes. Existing clusters have this value stored.
+    "crd QuorateCluster v1alpha1.spec.config.quotaBytes default \"2Gi\"",
     // The operator still obeys this variable, as its test `traces` shows, but no longer declares it with the flag.
     "operator flag --traces-endpoint variable OTEL_EXPORTER_OTLP_ENDPOINT",
     // Release 0.8 sends the hints for traces in this field, which `peer.proto` now declares.

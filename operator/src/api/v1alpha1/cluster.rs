@@ -85,7 +85,7 @@ pub struct ClusterSpec {
     pub(crate) jobs: Option<PodSettings>,
     /// The PVC of each member.
     pub(crate) storage: Storage,
-    /// Settings of the server. A change restarts the members, one at a time.
+    /// Settings of the server. A change restarts the members, one at a time, except for a change of `quotaBytes`.
     #[serde(default)]
     pub(crate) config: Config,
     /// Encryption between clients and members, and between members.
@@ -164,7 +164,7 @@ pub(crate) fn three() -> i32 {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Storage {
-    /// Size of each member's PVC. It may grow, never shrink. The default `config.quotaBytes` of 2Gi can need 10Gi.
+    /// Size of each member's PVC. It may grow, never shrink. The quota follows it, unless `config.quotaBytes` is set.
     pub size: Quantity,
     /// StorageClass of the PVCs. Default: the default class of the Kubernetes cluster. A change applies to new PVCs only.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -184,8 +184,10 @@ pub enum OnDelete {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Config {
-    /// Size of the data after which writes are refused. From 1Gi on, `storage.size` should be five times as much.
-    pub(crate) quota_bytes: Quantity,
+    /// Size of the data after which writes are refused. `storage.size` should be five times as much. A change restarts no
+    /// member of version 0.9 or later. Default: a fifth of the smallest volume, and at least 2Gi from 8Gi on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) quota_bytes: Option<Quantity>,
     pub(crate) auto_compaction: AutoCompaction,
     /// Near the quota, compacts history that `autoCompaction` would still keep, so that writes go on. Needs version 0.8
     /// in `image`. Default: true if an operator of 0.8 or later created the cluster without `bootstrap.fromBackup`.
@@ -211,7 +213,7 @@ pub(crate) struct Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            quota_bytes: Quantity("2Gi".to_owned()),
+            quota_bytes: None,
             auto_compaction: AutoCompaction::default(),
             compact_when_full: None,
             compress: None,

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `objects` | the Services and other small objects, and the labels and annotations of pods and PVCs |
 //! | `sizes` | the requests of the PVCs |
+//! | `backend_quota` | the file with the quota of the store |
 //! | `relabel` | `spec.commonMetadata` on existing objects, and the `secretMetadata` of users |
 //! | `slow_disks`, `departures`, `partitions` | the choice of pods in the client Service |
 //! | `forecast` | the Job that tries `bootstrap.fromNewest` while the cluster lives |
@@ -11,6 +12,7 @@
 //! | `edits` | the StatefulSet's pod template; this runs right after `prepare` |
 //! | `recreate` | nothing in this phase: a dry run tells `decide` whether the StatefulSet can be recreated |
 
+pub(super) mod backend_quota;
 pub(super) mod departures;
 pub(super) mod edits;
 pub(super) mod forecast;
@@ -40,6 +42,7 @@ pub(crate) async fn apply(
         let unlabelled = relabel::relabel(client, cluster, children, security.own_secrets()).await;
         let admits_clients = security.admits_clients(cluster) && seen.start.gate.withheld.is_none();
         let mut failures = objects::apply(client, cluster, children, seen, admits_clients).await;
+        failures.extend(backend_quota::deliver(client, cluster, children, seen).await.err());
         failures.extend(unlabelled.failures);
         failures.extend(search::keep(client, subject, &seen.start.searches).await);
         let unresized = sizes::resize(client, cluster, children, &mut failures).await;

@@ -17,10 +17,11 @@ use super::slow_disks::SlowDisks;
 use crate::api::keys::{
     ADOPTED_FROM, CLUSTER_UID_LABEL, COMPRESSED_ANNOTATION, FORMER_CLUSTER,
     LEFT_SERVICE_ANNOTATION, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, MOVE_CLIENTS,
-    NAMESPACE_ANNOTATION, ROLLED_BACK_ANNOTATION, SERVING_LABEL, SWITCHES_ANNOTATION,
-    TAG_ANNOTATION, VOLUME_FAILURE,
+    NAMESPACE_ANNOTATION, QUOTA_BY_FLAG, QUOTA_RECORD, ROLLED_BACK_ANNOTATION, SERVING_LABEL,
+    SWITCHES_ANNOTATION, TAG_ANNOTATION, VOLUME_FAILURE,
 };
 use crate::api::v1alpha1::{ConfigSwitches, OnDelete, TlsMode};
+use crate::cluster::backend_quota;
 use crate::cluster::children::{Children, LostNode, ordinal_of};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::tls::{certificate, network_policy};
@@ -123,7 +124,7 @@ async fn disconnect_cut_off(
     };
     for pod in children.pods.iter().filter(is_due) {
         let name = pod.name_any();
-        match ask_to_move_clients(client, cluster, pod).await {
+        match ask_to_move_clients(client, pod).await {
             Ok(()) => tracing::info!(pod = name, "a cut-off member was asked to move its clients"),
             // The pod is gone or has another UID, so its clients have left.
             Err(kube::Error::Api(status)) if [404, 409, 422].contains(&status.code) => {}
@@ -134,13 +135,19 @@ async fn disconnect_cut_off(
 }
 
 /// Changes the annotation that the kubelet shows to the member as a file.
-pub(crate) async fn ask_to_move_clients(
+pub(crate) async fn ask_to_move_clients(client: &Client, pod: &Pod) -> kube::Result<()> {
+    annotate_pod(client, pod, MOVE_CLIENTS, &Timestamp::now().to_string()).await
+}
+
+/// Sets an annotation on this pod, but not on a successor with the same name.
+pub(crate) async fn annotate_pod(
     client: &Client,
-    cluster: &Cluster,
     pod: &Pod,
+    key: &str,
+    value: &str,
 ) -> kube::Result<()> {
-    let pods: Api<Pod> = Api::namespaced(client.clone(), &cluster.namespace);
-    let metadata = json!({"uid": pod.uid(), "annotations": {MOVE_CLIENTS: Timestamp::now()}});
+    let pods: Api<Pod> = Api::namespaced(client.clone(), &pod.namespace().unwrap_or_default());
+    let metadata = json!({"uid": pod.uid(), "annotations": {key: value}});
     let patch = Patch::Merge(json!({"metadata": metadata}));
     pods.patch(&pod.name_any(), &PatchParams::default(), &patch).await.map(drop)
 }
@@ -212,7 +219,7 @@ async fn check_issued_secret(client: &Client, namespace: &str, name: &str) -> Re
 }
 
 /// Returns the patch that updates the owner, the labels and the annotations of a PVC, if any of them differs.
-fn claim_patch(
+pub(crate) fn claim_patch(
     cluster: &Cluster,
     claim: &PersistentVolumeClaim,
     children: &Children,
@@ -254,14 +261,16 @@ fn annotations(
     seen: &Observation,
 ) -> Vec<(&'static str, Option<String>)> {
     let observed = &seen.observed;
-    let Some(pod) = observed.pods.get(&ordinal) else { return Vec::new() };
+    let quota = backend_quota::record(cluster, children, seen);
+    let mut annotations = Vec::from_iter(quota.map(|record| (QUOTA_RECORD, Some(record))));
+    let Some(pod) = observed.pods.get(&ordinal) else { return annotations };
     let lost = children.lost_nodes.get(&cluster.pod_name(ordinal));
     let mark = seen.rolled_back.get(&ordinal).map(|mark| mark.text().to_owned());
-    let mut annotations = vec![
+    annotations.extend([
         (LOST_NODE_ANNOTATION, lost.map(LostNode::annotation)),
         (ROLLED_BACK_ANNOTATION, mark),
         (VOLUME_FAILURE, seen.outages.volume_failures.get(&ordinal).map(VolumeFailure::annotation)),
-    ];
+    ]);
     // Only a response from the member proves that its data is on this PVC, and that this image can read the data.
     if let Some(report) = observed.member(ordinal).and_then(|member| observed.report(member)) {
         annotations.push((MEMBER_ANNOTATION, Some(report.member.to_string())));
@@ -273,6 +282,8 @@ fn annotations(
             .push((SWITCHES_ANNOTATION, has_switches.then(|| json!(cluster.switches).to_string())));
         let is_compressed = seen.compressed.contains(&ordinal);
         annotations.push((COMPRESSED_ANNOTATION, is_compressed.then(|| "true".to_owned())));
+        let needs_flag = seen.without_quota_file.contains(&ordinal);
+        annotations.push((QUOTA_BY_FLAG, needs_flag.then(|| "true".to_owned())));
         let ports = children.ports(ordinal).labels();
         annotations.extend(ports.map(|(key, value)| (key, value.map(str::to_owned))));
     }

@@ -120,6 +120,17 @@ impl Bootstrap {
         is_new(observed) && (has_begun || self.setting != Setting::Absent && !began_otherwise)
     }
 
+    /// Returns whether a Job has succeeded, and is not known to have started empty. A lost report has no revision.
+    pub(crate) fn may_have_restored(&self) -> bool {
+        let result = match self.attempt.as_ref().map(|attempt| &attempt.state) {
+            Some(AttemptState::Succeeded(report)) if self.completed().is_none() => {
+                Some((&report.source, report.revision))
+            }
+            _ => self.completed().map(|status| (&status.source, status.revision)),
+        };
+        result.is_some_and(|(source, revision)| source.is_some() || revision.is_none())
+    }
+
     fn completed(&self) -> Option<&BootstrapStatus> {
         self.reported.as_ref().filter(|status| status.phase == Phase::Complete)
     }

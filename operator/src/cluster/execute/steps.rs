@@ -335,7 +335,7 @@ impl Executor<'_> {
             Clients::Gone => return Ok(()),
             Clients::Arriving | Clients::Moving => {}
             Clients::Connected => {
-                ask_to_move_clients(&self.context.client, self.cluster, &pod).await?;
+                ask_to_move_clients(&self.context.client, &pod).await?;
             }
         }
         Err(StepError::MovingClients)

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::Container;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use quorate_proto::jobs::{
     OWNER_VARIABLE, REFUSE_AUTH_VARIABLE, REPORT_VARIABLE, Report, Warning, WarningKind,
 };
@@ -16,7 +17,7 @@ use crate::api::keys::{FORECASTS_LABEL, JOB_CLAIM, SEARCHED, TEMPLATE_LABEL};
 use crate::api::v1alpha1::{
     Archive, FromNewest, Image, QuorateCluster, Store, Target, VolumeClaim,
 };
-use crate::backup::job;
+use crate::backup::{job, settings};
 use crate::cluster::decide::bootstrap;
 use crate::cluster::desired::{Cluster, map};
 use crate::cluster::inventory::{Volume, template_name};
@@ -154,8 +155,9 @@ pub(crate) fn returning(
 ) -> JobSpec {
     // With a PVC no larger than the quota, the Job requests its scratch space in `/tmp`.
     let mut object = object.clone();
-    if bytes(&object.spec.storage.size) > bytes(&object.spec.config.quota_bytes) {
-        object.spec.storage.size = object.spec.config.quota_bytes.clone();
+    let scratch = Quantity(format!("{}Mi", settings::former_data_mib(&object)));
+    if bytes(&object.spec.storage.size) > bytes(&scratch) {
+        object.spec.storage.size = scratch;
     }
     let file = format!("/tmp/{}.db", staged.uid);
     let into = destination(cluster, staged, None);

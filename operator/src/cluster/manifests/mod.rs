@@ -23,13 +23,14 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
 use self::tls::secure;
+use super::backend_quota::delivery::may_read_file;
 use super::decide::evidence::evictions_max;
 use super::desired::{Cluster, Ports, map};
 use super::inventory::{Generation, template_name};
 use super::observed::{Id, Ordinal};
 use crate::api::keys::{
-    CLIENT_PORT, CLUSTER_LABEL, CLUSTER_UID_LABEL, METRICS_PORT, MOVE_CLIENTS, PEER_PORT,
-    SERVING_LABEL, TEMPLATE_LABEL,
+    CLIENT_PORT, CLUSTER_LABEL, CLUSTER_UID_LABEL, HASHED_QUOTA, METRICS_PORT, MOVE_CLIENTS,
+    PEER_PORT, SERVING_LABEL, TEMPLATE_LABEL,
 };
 use crate::pods;
 use crate::values::{Version, version};
@@ -39,6 +40,8 @@ pub(crate) const DATA: &str = "/var/lib/quorate";
 const START: &str = "/etc/quorate/start";
 /// The server reloads this file in [`START`].
 const QUOTA_FILE: &str = "quotas.yaml";
+/// The server reloads the quota of its whole store from this file in [`START`].
+const BACKEND_QUOTA_FILE: &str = "backend-quota";
 /// The part of the grace period that a member has for stopping, after its `preStop` hook has waited.
 const STOP_S_MAX: i64 = 27;
 const FIRST_WITH_QUOTAS: Version = (0, 3);
@@ -145,6 +148,11 @@ pub(crate) fn quota_file(cluster: &Cluster, text: &str) -> Value {
     json!(config_map(cluster, &quotas_name(&cluster.name), (QUOTA_FILE, text)))
 }
 
+pub(crate) fn backend_quota_file(cluster: &Cluster) -> Value {
+    let text = format!("{}\n", cluster.quota_bytes);
+    json!(config_map(cluster, &cluster.backend_quota_name(), (BACKEND_QUOTA_FILE, &text)))
+}
+
 fn config_map(cluster: &Cluster, name: &str, file: (&str, &str)) -> ConfigMap {
     ConfigMap { metadata: cluster.metadata(name), data: Some(map(&[file])), ..Default::default() }
 }
@@ -198,8 +206,12 @@ pub(crate) fn template(cluster: &Cluster, generation: Generation) -> PodTemplate
     labels.insert(SERVING_LABEL.to_owned(), "true".to_owned());
     let tls = cluster.ports.labels().into_iter();
     labels.extend(tls.filter_map(|(key, value)| Some((key.to_owned(), value?.to_owned()))));
-    let annotations = Some(settings.pod_template.annotations.clone());
-    let metadata = ObjectMeta { labels: Some(labels), annotations, ..Default::default() };
+    let mut annotations = settings.pod_template.annotations.clone();
+    if may_read_file(&cluster.spec) {
+        annotations.insert(HASHED_QUOTA.to_owned(), cluster.hashed_quota.clone());
+    }
+    let metadata =
+        ObjectMeta { labels: Some(labels), annotations: Some(annotations), ..Default::default() };
     let spread = ["kubernetes.io/hostname", "topology.kubernetes.io/zone"].map(|key| {
         TopologySpreadConstraint {
             max_skew: 1,
@@ -254,17 +266,12 @@ fn start_volume(cluster: &Cluster) -> Volume {
     // The hash of the template does not cover this source. So a running cluster gets it with its next roll.
     let release = cluster.spec.pods.image.tag.as_deref().and_then(version);
     if release.is_none_or(|release| release >= FIRST_WITH_QUOTAS) {
-        // An unrelated ConfigMap may have this name, and must not add a file `seed` or `recover`.
-        let only = KeyToPath {
-            key: QUOTA_FILE.to_owned(),
-            path: QUOTA_FILE.to_owned(),
-            ..Default::default()
-        };
-        let name = quotas_name(&cluster.name);
-        let map = ConfigMapProjection { name, optional: Some(true), items: Some(vec![only]) };
-        sources.push(VolumeProjection { config_map: Some(map), ..Default::default() });
+        sources.push(one_file(quotas_name(&cluster.name), QUOTA_FILE));
     }
-    // The hash does not cover this source either.
+    // The hash does not cover the other sources either.
+    if may_read_file(&cluster.spec) {
+        sources.push(one_file(cluster.backend_quota_name(), BACKEND_QUOTA_FILE));
+    }
     if release.is_none_or(|release| release >= FIRST_THAT_MOVES_CLIENTS) {
         let annotation = ObjectFieldSelector {
             api_version: Some("v1".to_owned()),
@@ -280,6 +287,13 @@ fn start_volume(cluster: &Cluster) -> Volume {
     }
     let projected = ProjectedVolumeSource { sources: Some(sources), ..Default::default() };
     Volume { name: "start".to_owned(), projected: Some(projected), ..Default::default() }
+}
+
+/// Returns one file of a ConfigMap. An unrelated ConfigMap may have this name, and must not add a file `seed` or `recover`.
+fn one_file(name: String, file: &str) -> VolumeProjection {
+    let only = KeyToPath { key: file.to_owned(), path: file.to_owned(), ..Default::default() };
+    let map = ConfigMapProjection { name, optional: Some(true), items: Some(vec![only]) };
+    VolumeProjection { config_map: Some(map), ..Default::default() }
 }
 
 fn container(cluster: &Cluster, generation: Generation) -> Container {

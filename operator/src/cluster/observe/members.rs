@@ -72,10 +72,11 @@ async fn status(client: Result<MemberClient, String>) -> Reply {
 }
 
 fn note(seen: &mut Observation, ordinal: Ordinal, reply: Reply) {
-    let Observation { replies, compressed, .. } = seen;
+    let Observation { replies, compressed, without_quota_file, .. } = seen;
     match reply {
-        Ok(MemberReply { status, is_compressed }) => {
+        Ok(MemberReply { status, is_compressed, reads_quota_file }) => {
             replies.statuses.insert(ordinal, status);
+            without_quota_file.extend((!reads_quota_file).then_some(ordinal));
             compressed.extend(is_compressed.then_some(ordinal));
         }
         Err(refusal) => replies.refusals.extend(refusal.map(|refusal| (ordinal, refusal))),

@@ -12,6 +12,7 @@ use crate::api::keys::{ADOPT_CLAIMS, RECOVER_QUORUM, REPLACE_MEMBER, RESTART, RO
 use crate::api::v1alpha1::{
     ClientService, ClusterSpec, CompactionMode, Config, ConfigSwitches, PodSettings, QuorateCluster,
 };
+use crate::cluster::backend_quota::{self, QuotaFacts, delivery};
 use crate::cluster::desired::{Cluster, DesiredMembers, Ports};
 use crate::cluster::observed::Id;
 use crate::cluster::secure::settings;
@@ -23,12 +24,13 @@ use crate::values::{Version, bytes, duration, hash, quantity, refuse_version};
 const HEARTBEATS_PER_ELECTION_MIN: u32 = 5;
 
 /// The facts about a running cluster that limit its spec.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Limits {
     /// The size of the largest PVC.
     pub claims_bytes_max: u64,
     /// The lowest version that the members last ran, which is the version of the cluster.
     pub version: Option<Version>,
+    pub(crate) quota: QuotaFacts,
 }
 
 /// Reads the spec and the annotations.
@@ -57,7 +59,10 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
     validation_errors.extend(pod_error("", &spec.pods));
     validation_errors.extend(switches::errors(spec));
     let defaults = object.recorded_defaults().config;
-    let flags = flags(&spec.config).unwrap_or_else(|error| {
+    let Limits { quota, .. } = limits;
+    let quota_bytes = quota.quota_bytes(object, storage_bytes);
+    let hashed_quota = quota.delivery.hashed_quota(spec, quota_bytes);
+    let flags = flags(&spec.config, quota_bytes).unwrap_or_else(|error| {
         validation_errors.push(error);
         Vec::new()
     });
@@ -72,7 +77,7 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
     let desired = DesiredMembers {
         replicas: spec.replicas.unsigned_abs(),
         hibernated: spec.hibernated,
-        template: template_hash(spec, defaults, annotation(RESTART).as_deref()),
+        template: template_hash(spec, &hashed_quota, defaults, annotation(RESTART).as_deref()),
         is_refused: !validation_errors.is_empty(),
         repairs: spec.repair.enabled,
         repair_after,
@@ -86,7 +91,8 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         spec: spec.clone(),
         flags,
         switches: switches::turned_on(spec, defaults),
-        quota_bytes: bytes(&spec.config.quota_bytes).unwrap_or(0),
+        quota_bytes,
+        hashed_quota,
         storage_bytes,
         desired,
         adopts: annotation(ADOPT_CLAIMS),
@@ -111,14 +117,13 @@ fn annotated_id(
     parsed.ok()
 }
 
-fn flags(config: &Config) -> Result<Vec<String>, String> {
+fn flags(config: &Config, quota_bytes: u64) -> Result<Vec<String>, String> {
     let time = |name: &str, text: &str| {
         duration(text).ok_or_else(|| format!("config.{name} {text:?} is not a time like 100ms"))
     };
-    let quota = bytes(&config.quota_bytes);
-    let quota = quota.filter(|quota| *quota > 0).ok_or_else(|| {
-        format!("config.quotaBytes {:?} is not a size like 2Gi", config.quota_bytes.0)
-    })?;
+    if let Some(explicit) = config.quota_bytes.as_ref().filter(|_| quota_bytes == 0) {
+        return Err(format!("config.quotaBytes {:?} is not a size like 2Gi", explicit.0));
+    }
     let heartbeat = time("heartbeatInterval", &config.heartbeat_interval)?;
     let election = time("electionTimeout", &config.election_timeout)?;
     if heartbeat.is_zero() || election < heartbeat.saturating_mul(HEARTBEATS_PER_ELECTION_MIN) {
@@ -148,7 +153,7 @@ fn flags(config: &Config) -> Result<Vec<String>, String> {
     }
     let level = json!(config.log_level);
     Ok(vec![
-        format!("--quota-backend-bytes={quota}"),
+        format!("{}{quota_bytes}", backend_quota::FLAG),
         format!("--auto-compaction-mode={mode}"),
         format!("--auto-compaction-retention={}", compaction.retention),
         format!("--heartbeat-interval={}", heartbeat.as_millis()),
@@ -162,9 +167,15 @@ fn flags(config: &Config) -> Result<Vec<String>, String> {
 /// The hash ignores default values. So upgrading the operator restarts no pod, although the new version knows more
 /// settings and may build other templates. That includes the recorded `defaults` of the switches, which an older
 /// operator does not read. It computes the same hash, so a rollback of the operator restarts no pod either.
-fn template_hash(spec: &ClusterSpec, defaults: ConfigSwitches, restart: Option<&str>) -> String {
+fn template_hash(
+    spec: &ClusterSpec,
+    hashed_quota: &str,
+    defaults: ConfigSwitches,
+    restart: Option<&str>,
+) -> String {
     let set = |pods: &PodSettings, config: &Config, restart| json!([pods, config, restart]);
     let config = Config {
+        quota_bytes: delivery::as_field(hashed_quota),
         snapshot_count: Config::default().snapshot_count,
         ..spec.config.without(defaults)
     };
@@ -219,7 +230,8 @@ mod tests {
     }
 
     fn validation_errors(change: impl FnOnce(&mut ClusterSpec)) -> String {
-        let limits = Limits { claims_bytes_max: 1 << 30, version: Some((1, 2)) };
+        let limits =
+            Limits { claims_bytes_max: 1 << 30, version: Some((1, 2)), ..Limits::default() };
         validate(&object(change), limits).validation_errors.join("; ")
     }
 
@@ -264,7 +276,7 @@ mod tests {
             ("revision", json!(1000), "1000"),
         ] {
             let config = json!({"autoCompaction": {"mode": mode, "retention": retention}});
-            let flags = flags(&serde_json::from_value(config).unwrap()).unwrap();
+            let flags = flags(&serde_json::from_value(config).unwrap(), 1).unwrap();
             assert_eq!(flags[2], format!("--auto-compaction-retention={flag}"));
         }
     }

@@ -22,7 +22,7 @@ use serde_json::json;
 use tonic::Code;
 
 use self::rules::{QuotaReply, Unenforced};
-use super::apply::objects::apply_child;
+use super::apply::objects::{annotate_pod, apply_child};
 use super::children::Children;
 use super::desired::Cluster;
 use super::prepare::validate::validate;
@@ -200,11 +200,8 @@ async fn hasten(
         if pod.annotations().get(QUOTA_VERSION).is_some_and(|known| known == version) {
             continue;
         }
-        let pods: Api<Pod> = Api::namespaced(client.clone(), &pod.namespace().unwrap_or_default());
-        let patch =
-            json!({"metadata": {"uid": pod.uid(), "annotations": {QUOTA_VERSION: version}}});
         // Ignore a failure, which only delays the file.
-        let _ = pods.patch(&pod.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await;
+        let _ = annotate_pod(client, pod, QUOTA_VERSION, version).await;
     }
     !outdated.is_empty()
 }

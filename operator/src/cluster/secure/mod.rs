@@ -246,6 +246,7 @@ impl Security {
         }
         let mut limits = children.limits(&cluster.uid);
         limits.version = limits.version.map(|ran| settings::data_version(spec, ran, level));
+        limits.quota.is_restored |= seen.start.bootstrap.may_have_restored();
         let mut settled = validate(object, limits);
         // A tag that all members ran is no downgrade, whatever its number.
         let desired = spec.pods.image.tag.as_deref().and_then(version);
@@ -317,6 +318,7 @@ impl Security {
             namespace: cluster.namespace.clone(),
             certificate: (cluster.spec.tls.mode == TlsMode::CertManager)
                 .then(|| renewal.names.issued()),
+            quota_map: None,
             own_secrets,
             supplied_secrets,
             forecast_key: Default::default(),

@@ -43,6 +43,7 @@ use self::remarks::Remarks;
 use self::routine::CREATING;
 pub(crate) use self::situation::Inputs;
 use self::situation::Situation;
+use super::backend_quota;
 use super::decide::step::{Plan, Step};
 use super::decide::wait::Wait;
 use super::decide::{self, Choice, bootstrap};
@@ -119,6 +120,7 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
         phase: if is_restoring { Some("Restoring".to_owned()) } else { health.phase },
         // The ID must outlast a restore, because an empty PVC could form a new cluster while the status has none.
         cluster_id: health.cluster_id.or(inventory.recorded_id.map(|id| id.to_string())),
+        quota_bytes: backend_quota::for_status(cluster, seen, old.quota_bytes.as_ref()),
         refused_since: health::refused_since(&situation, operation.as_ref()),
         operation,
         security: inputs.security.clone(),
@@ -175,6 +177,7 @@ fn remarks(Inputs { subject, seen, applied, now, .. }: &Inputs, old: &ClusterSta
         hint: applied.hint.clone(),
         out_of_memory: children.out_of_memory(),
         smallest_volume: children.smallest_volume(),
+        reported_quota_bytes: backend_quota::reported_bytes(seen),
         old_class: storage::old_class(cluster, children),
         unbound_claims: storage::unbound_claims(cluster, children),
         slow_disk: seen.slow_disks.condition(cluster),

@@ -6,16 +6,13 @@ use super::storage::OldClass;
 use crate::api::reasons;
 use crate::api::v1alpha1::MemberStatus;
 use crate::cluster::apply::edits::rules::EditReport;
+use crate::cluster::backend_quota::rule::QUOTAS_PER_VOLUME;
 use crate::cluster::desired::Cluster;
 use crate::cluster::inventory::Generation;
 use crate::cluster::observed::{Observed, Ordinal, quorum};
 use crate::cluster::state::Overdue;
 use crate::conditions::Finding;
 use crate::values::{bytes, quantity};
-
-/// A volume must hold two state stores of up to twice the quota each, the WAL and a reserve. See
-/// `docs/capacity.md#disk`.
-pub(crate) const QUOTAS_PER_VOLUME: u64 = 5;
 
 /// Texts that only extend the messages of the conditions.
 #[derive(Default)]
@@ -30,6 +27,8 @@ pub(crate) struct Remarks {
     pub(crate) slow_disk: Option<(&'static str, String)>,
     /// The bytes and the name of the smallest bound PVC.
     pub(crate) smallest_volume: Option<(u64, String)>,
+    /// The lowest quota that the members report.
+    pub(crate) reported_quota_bytes: Option<u64>,
     pub(crate) old_class: Option<OldClass>,
     pub(crate) template_edit: Option<EditReport>,
     /// The command that replaces the PVCs which can get no volume.
@@ -81,9 +80,9 @@ pub(crate) fn remarked(
 }
 
 /// Returns the reason and the message of the condition `SmallStorage`. It checks the smallest bound PVC, or the size in
-/// the spec while no PVC is bound.
+/// the spec while no PVC is bound. Only an explicit quota gets this warning.
 fn small_storage(cluster: &Cluster, remarks: &Remarks) -> Option<(&'static str, String)> {
-    let quota = &cluster.spec.config.quota_bytes;
+    let quota = cluster.spec.config.quota_bytes.as_ref()?;
     let needed_bytes = bytes(quota)?.saturating_mul(QUOTAS_PER_VOLUME);
     let volume = remarks.smallest_volume.as_ref();
     let requested = cluster.validation_errors.is_empty().then_some(cluster.storage_bytes);
@@ -103,8 +102,13 @@ fn small_storage(cluster: &Cluster, remarks: &Remarks) -> Option<(&'static str, 
         true => cluster.spec.storage.size.0.clone(),
         false => quantity(volume_bytes),
     };
+    // Members that read the file accept a raised quota only once their file systems have the room.
+    let reported = remarks.reported_quota_bytes.filter(|bytes| *bytes < cluster.quota_bytes);
+    let waiting = reported
+        .map(|bytes| format!("; the members still have a quota of {}", quantity(bytes)))
+        .unwrap_or_default();
     let message = format!(
-        "a PVC of {size} can fill up before the data reaches the quota of {}, and writes then fail; {remedy}",
+        "a PVC of {size} can fill up before the data reaches the quota of {}, and writes then fail{waiting}; {remedy}",
         quota.0
     );
     Some(("QuotaMayNotFit", message))
@@ -143,10 +147,11 @@ pub(crate) fn absence(cluster: &Cluster, observed: &Observed, ordinal: Ordinal) 
     }
 }
 
-pub(crate) fn out_of_space(Cluster { name, namespace, .. }: &Cluster) -> String {
+pub(crate) fn out_of_space(Cluster { name, namespace, spec, .. }: &Cluster) -> String {
+    let explicit = if spec.config.quota_bytes.is_some() { "`config.quotaBytes` or " } else { "" };
     format!(
         "members refuse puts, because the quota or a disk is used up; delete keys and compact, or raise \
-         `config.quotaBytes` or `storage.size`, then run `kubectl -n {namespace} exec {name}-0 -- etcdctl alarm disarm`"
+         {explicit}`storage.size`, then run `kubectl -n {namespace} exec {name}-0 -- etcdctl alarm disarm`"
     )
 }
 
@@ -182,6 +187,7 @@ mod tests {
         let warning = |size: &str, volume_gib: u64| {
             let mut object = object();
             object.spec.storage.size.0 = size.to_owned();
+            object.spec.config = serde_json::from_value(json!({"quotaBytes": "2Gi"})).unwrap();
             let smallest_volume = Some((volume_gib << 30, "data-demo-1".to_owned()));
             let remarks = Remarks { smallest_volume, ..Remarks::default() };
             small_storage(&validate(&object, Limits::default()), &remarks).map(|(_, text)| text)
@@ -192,5 +198,21 @@ mod tests {
             "{stuck}"
         );
         assert_eq!([warning("10Gi", 10), warning("1Gi", 100)], [None, None]);
+    }
+
+    #[test]
+    fn small_storage_needs_an_explicit_quota_and_names_a_waiting_raise() {
+        let warning = |config, reported_mib: u64| {
+            let mut object = object();
+            object.spec.config = serde_json::from_value(config).unwrap();
+            let remarks =
+                Remarks { reported_quota_bytes: Some(reported_mib << 20), ..Remarks::default() };
+            let cluster = Cluster { quota_bytes: 2 << 30, ..validate(&object, Limits::default()) };
+            small_storage(&cluster, &remarks).map(|(_, text)| text)
+        };
+        assert_eq!(warning(json!({}), 2048), None);
+        let explicit = |reported_mib| warning(json!({"quotaBytes": "2Gi"}), reported_mib).unwrap();
+        assert!(explicit(204).contains("still have a quota of 204Mi"));
+        assert!(!explicit(2048).contains("still have"));
     }
 }

@@ -215,10 +215,7 @@ fn planned_step_hides_no_obstacle() {
             [(&without_third_node(), 0), (&without_third_node(), 1), (&joining, 1)]
         {
             let status = after_ready(&cluster, observed, &plan, minute);
-            let [ready, _, _, degraded, storage] = &status.conditions[..] else {
-                panic!("{status:?}")
-            };
-            assert_eq!(storage.type_, "SmallStorage");
+            let [ready, _, _, degraded] = &status.conditions[..] else { panic!("{status:?}") };
             let names_it = |text: &str| text.contains("demo-2 cannot run: 0/2 nodes");
             assert!(names_it(&ready.message) && !ready.message.contains("restarts"), "{ready:?}");
             assert_eq!(
@@ -330,7 +327,7 @@ fn small_storage_only_adds_a_condition() {
     let sized = |size: &str, quota: &str| {
         let mut object = object();
         object.spec.storage.size.0 = size.to_owned();
-        object.spec.config.quota_bytes.0 = quota.to_owned();
+        object.spec.config.quota_bytes = serde_json::from_value(quota.into()).unwrap();
         after_ready(&validate(&object, Limits::default()), &outdated(), &Plan::Settled, 0)
     };
     let mut small = sized("8Gi", "2Gi");

@@ -4,13 +4,15 @@ use serde_json::{Value, json};
 
 use super::source::Survey;
 use crate::api::yaml;
-use crate::cluster::status::remarks::QUOTAS_PER_VOLUME;
+use crate::cluster::backend_quota::rule::{
+    FORMER_DEFAULT_BYTES, quota_for_volume, volume_for_quota,
+};
 use crate::plugin::cluster::require_start;
 use crate::plugin::error::{Result, fail};
 use crate::plugin::text::ValueExt as _;
+use crate::values::{bytes, quantity};
 
 const GIB: u64 = 1 << 30;
-const QUOTA_GIB_DEFAULT: u64 = 2;
 pub(crate) const SIZE_DEFAULT: &str = "8Gi";
 
 /// Returns the spec of a manifest's only object, with its labels and annotations.
@@ -73,12 +75,22 @@ pub(super) fn additions(
     if let Some(name) = password_secret.filter(|_| source.has_auth) {
         default("auth", "rootSecretRef", json!({"name": name}));
     }
-    let quota_gib = doubled_gib(source);
-    if quota_gib > QUOTA_GIB_DEFAULT {
-        default("config", "quotaBytes", json!(format!("{quota_gib}Gi")));
-        default("storage", "size", json!(format!("{}Gi", QUOTAS_PER_VOLUME * quota_gib)));
+    // Restored data gets the former default on any volume. Beyond that, the quota follows the volumes, so it needs a field
+    // only if the user has chosen small ones.
+    let quota_bytes = doubled_gib(source).saturating_mul(GIB);
+    if quota_bytes > FORMER_DEFAULT_BYTES {
+        default("storage", "size", json!(quantity(volume_for_quota(quota_bytes))));
+        if largest_volume_bytes(chosen).is_some_and(|size| quota_for_volume(size) < quota_bytes) {
+            default("config", "quotaBytes", json!(quantity(quota_bytes)));
+        }
     }
     Ok(patch)
+}
+
+/// Returns the size up to which the volumes may grow, if the user has chosen their first size.
+fn largest_volume_bytes(chosen: &Value) -> Option<u64> {
+    let size = |field: &str| bytes(&serde_json::from_value(chosen["storage"][field].clone()).ok()?);
+    size("size").map(|first| first.max(size("maxSize").unwrap_or(0)))
 }
 
 /// Returns how to close the cluster, if the `added` settings admit clients without any credentials.
@@ -140,14 +152,15 @@ mod tests {
     #[test]
     fn large_source_raises_only_unchosen_sizes() {
         let source = Survey { size_bytes: 3 << 30, ..Survey::default() };
-        let patch = additions(&json!({"storage": {"size": "99Gi"}}), &source, None).unwrap();
-        assert_eq!(patch["config"], json!({"quotaBytes": "6Gi"}));
-        assert_eq!(patch["storage"], Value::Null);
-
-        // The manual asks for volumes of five times the quota.
-        let patch = additions(&json!({}), &source, None).unwrap();
-        assert_eq!(patch["config"], json!({"quotaBytes": "6Gi"}));
-        assert_eq!(patch["storage"], json!({"size": "30Gi"}));
+        let added = |storage| {
+            let patch = additions(&json!({"storage": storage}), &source, None).unwrap();
+            json!([patch["storage"]["size"], patch["config"]["quotaBytes"]])
+        };
+        // The manual asks for volumes of five times the quota, which then follows from them.
+        assert_eq!(added(json!({})), json!(["30Gi", null]));
+        assert_eq!(added(json!({"size": "30Gi"})), json!([null, null]));
+        assert_eq!(added(json!({"size": "10Gi", "maxSize": "99Gi"})), json!([null, null]));
+        assert_eq!(added(json!({"size": "10Gi"})), json!([null, "6Gi"]));
     }
 
     #[test]
