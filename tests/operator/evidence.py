@@ -116,7 +116,8 @@ class EvidenceScenarios:
         def names_real_size() -> bool:
             return bool(re.search(r"\b1Gi", conditions(name).get("SmallStorage", {}).get("message", "")))
 
-        with self.cluster(name, 1, storage={"size": "1Gi", "onDelete": "Delete"}), deadlines() as within:
+        storage = {"size": "1Gi", "onDelete": "Delete"}
+        with self.cluster(name, 1, storage=storage, config={"quotaBytes": "2Gi"}), deadlines() as within:
             within(OBJECT_SECONDS_MAX, "SmallStorage begins", names_real_size)
             # The lab accepts the request, and expands no volume.
             patch(name, {"storage": {"size": "10Gi"}})

@@ -115,7 +115,7 @@ class StatusScenarios:
 
     def memory_limit(self):
         """The status and an Event name the limit at which a member was killed."""
-        with self.cluster("greedy", replicas=1, resources={"limits": {"memory": "96Mi"}}):
+        with self.cluster("greedy", replicas=1, resources={"limits": {"memory": "96Mi"}}, config={"quotaBytes": "2Gi"}):
             exhaust_memory(pods("greedy")["greedy-0"])
             until(60, "the status names the limit", lambda: "96Mi" in conditions("greedy")["Ready"]["message"])
             until(30, "an Event names the limit", lambda: any(r == "OOMKilled" and "96Mi" in n for r, n in events("greedy")))

@@ -72,6 +72,7 @@ from cert_manager import CertManagerScenarios  # noqa: E402
 from closed import WOULD_OPEN, ClosedScenarios, try_patch  # noqa: E402
 from continuous import ContinuousScenarios  # noqa: E402
 from cut_off import CutOffScenarios  # noqa: E402
+from derived_quota import DerivedQuotaScenarios  # noqa: E402
 from evidence import EvidenceScenarios  # noqa: E402
 from gitops import GitOpsScenarios  # noqa: E402
 from growth import GrowthScenarios  # noqa: E402
@@ -105,6 +106,9 @@ from total_loss import TotalLossScenarios  # noqa: E402
 from upgrades import UpgradeScenarios  # noqa: E402
 from user_secrets import UserSecretScenarios  # noqa: E402
 
+# `Suite.load` may write more than the quota that follows from the small volumes of the tests.
+FOR_LOAD = {"quotaBytes": "2Gi"}
+
 
 def images_after_0_2(args):
     """Returns the image of each release after 0.2, oldest first. An image that the options do not name is `None`."""
@@ -117,7 +121,7 @@ class Suite(
     MemberChangeScenarios,
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
     ManualScenarios, RollbackScenarios, TakeoverScenarios, AccidentScenarios, AlertScenarios, HistoryScenarios,
-    UpgradeScenarios,
+    UpgradeScenarios, DerivedQuotaScenarios,
     ClosedScenarios, StartScenarios,
     LostJobScenarios, AdviceScenarios, RoutineScenarios, UserSecretScenarios, JobScenarios,
 ):
@@ -261,7 +265,7 @@ class Suite(
 
     def scale(self):
         """A cluster grows from one member to five and shrinks to three without losing a write."""
-        with self.cluster("scaled", replicas=1), self.load("scaled", 90):
+        with self.cluster("scaled", replicas=1, config=FOR_LOAD), self.load("scaled", 90):
             for replicas in (3, 5, 3):
                 kubectl("scale", "qc", "scaled", f"--replicas={replicas}")
                 status = ready("scaled")
@@ -269,7 +273,7 @@ class Suite(
 
     def roll(self):
         """Members restart one at a time, the leader last, without losing a write."""
-        with self.cluster("rolled"), self.load("rolled", 60):
+        with self.cluster("rolled", config=FOR_LOAD), self.load("rolled", 60):
             before, leader = uids("rolled"), get("qc", "rolled")["status"]["leader"]
             annotate("rolled", "restart", "now")
             until(70, "all pods are new", lambda: not set(before.values()) & set(uids("rolled").values()))
@@ -390,7 +394,7 @@ class Suite(
         other = f"{NAMESPACE}-copy"
         ctl = lambda ordinal, *arguments: kubectl("exec", f"twin-{ordinal}", "--", "etcdctl", *arguments).split()
         keys = lambda: [ctl(ordinal, "get", "--prefix", "twin/", "--keys-only") for ordinal in range(3)]
-        with self.cluster("twin"), contextlib.ExitStack() as undo:
+        with self.cluster("twin", config=FOR_LOAD), contextlib.ExitStack() as undo:
             ctl(0, "put", "twin/both", "yes")
             undo.enter_context(scheduled("twin", self.target("twin"), retention={"keepLast": 1}))
             start("twin", "twin-old")
@@ -453,7 +457,7 @@ class Suite(
 
     def repair(self):
         """A deleted pod keeps its disk. A deleted disk is replaced."""
-        with self.cluster("repaired"), self.load("repaired", 60):
+        with self.cluster("repaired", config=FOR_LOAD), self.load("repaired", 60):
             members = {one["name"]: one["id"] for one in get("qc", "repaired")["status"]["members"]}
             deleted = uids("repaired")["repaired-1"]
             kubectl("delete", "pod", "repaired-1", "--wait=false")
@@ -554,8 +558,10 @@ class Suite(
 
             until(60, "puts are refused", is_refused)
             until(30, "the cluster says so", lambda: conditions("full")["Ready"]["reason"] == "OutOfSpace")
+            before = uids("full")
             patch("full", config("100Mi"))
-            until(60, "the setting is new", lambda: conditions("full")["Progressing"]["reason"] == "Settled")
+            until(60, "the quota is new", lambda: get("qc", "full")["status"]["quotaBytes"] == "100Mi")
+            check(uids("full") == before, "the member restarted")
             kubectl("exec", "full-0", "--", "etcdctl", "alarm", "disarm")
             ready("full")
             check(fill().strip() == "OK", "put failed")
@@ -563,7 +569,7 @@ class Suite(
     def pause(self):
         """A paused cluster is watched but not changed."""
         # A blank field has its default.
-        with self.cluster("paused", replicas=1, config={"quotaBytes": None}):
+        with self.cluster("paused", replicas=1, config={"logLevel": None}):
             patch("paused", {"paused": True, "replicas": 3})
             until(20, "the pause is reported", lambda: get("qc", "paused")["status"]["phase"] == "Paused")
             time.sleep(5)
@@ -656,7 +662,7 @@ class Suite(
         # The load and the cluster's DNS must go on.
         everything = get("pods", "", "-A")["items"]
         kept = next(pod["spec"]["nodeName"] for pod in everything if "coredns" in pod["metadata"]["name"])
-        with self.cluster("noded", repair={"after": after}), self.load("noded", 145, kept):
+        with self.cluster("noded", repair={"after": after}, config=FOR_LOAD), self.load("noded", 145, kept):
             members = {one["name"]: one["id"] for one in get("qc", "noded")["status"]["members"]}
             victim = next(pod for pod in pods("noded").values() if pod["spec"]["nodeName"] != kept)
             name, node = victim["metadata"]["name"], victim["spec"]["nodeName"]
@@ -782,7 +788,7 @@ GROUPS = [
     ["standby", "replaced_disks"],
     ["no_bootstrap", "other_namespace", "move_and_clone", "chart_returns", "outdated_backup", "awaited_backup"],
     ["unenforced_users", "staged_user", "export_consent", "export_renewal"],
-    ["lost_objects", "quiet_scaling", "small_volume", "fresh_forecast"],
+    ["lost_objects", "quiet_scaling", "small_volume", "derived_quota", "fresh_forecast"],
     ["compact_when_full"],
     ["rewritten_config_map"],
     ["kamaji"],
@@ -818,7 +824,7 @@ NEED_LAB = [
     "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "plugin_undo", "plugin_defaults",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
-    "corrupt_store", "cut_off", "fleet", "small_volume", "fresh_forecast", "manual", "alerts",
+    "corrupt_store", "cut_off", "fleet", "small_volume", "derived_quota", "fresh_forecast", "manual", "alerts",
     "rolled_back_disk", "keep_newer_disk", "keep_older_disk", "own_writes",
     "unmountable", "unmountable_majority", "lose_zone", "colocated", "rewritten_config_map",
     "stranded_backup", "stranded_restore", "restore_without_node", "evicted_jobs",

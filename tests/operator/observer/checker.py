@@ -104,6 +104,8 @@ def promised_objects(facts: Facts) -> Iterator[tuple[str, str, str]]:
         yield claim, "services", f"{name}-peers"
         yield claim, "statefulsets", name
         yield claim, "poddisruptionbudgets", name
+        if field(facts.cluster, "status", "quotaBytes"):
+            yield claim, "configmaps", f"{name}-backend-quota"
         security = field(facts.cluster, "status", "security") or {}
         secrets = {"ca", "members"} if security.get("peerCA") else set()
         if security.get("endpoint"):
@@ -123,15 +125,33 @@ def check_objects(facts: Facts) -> Iterator[Contradiction]:
             yield Contradiction(claim, f"{resource}/{name}", OBJECT_SECONDS_MAX, f"{resource}/{name} is missing")
 
 
+def own_claims(facts: Facts) -> dict[str, Json]:
+    uid = facts.cluster["metadata"]["uid"]
+    claims = facts.objects["persistentvolumeclaims"]
+    return {name: pvc for name, pvc in claims.items() if field(pvc, "metadata", "labels", "quorate.io/cluster-uid") == uid}
+
+
+def check_derived_quota(facts: Facts) -> Iterator[Contradiction]:
+    """A derived quota is at least a fifth of the smallest volume, in whole MiB."""
+    reported = field(facts.cluster, "status", "quotaBytes")
+    paths = [("spec", "resources", "requests", "storage"), ("status", "capacity", "storage")]
+    sizes = [size_bytes(field(pvc, *path)) or 0 for pvc in own_claims(facts).values() for path in paths]
+    due_bytes = min(sizes, default=0) // QUOTAS_PER_VOLUME // 2**20 * 2**20
+    if true_condition(facts.cluster, "Ready") and (size_bytes(reported) or math.inf) < due_bytes:
+        evidence = f"the quota is {reported}, but the volumes allow {due_bytes} bytes"
+        yield Contradiction("Ready", "the derived quota", OBJECT_SECONDS_MAX, evidence)
+
+
 def check_storage(facts: Facts) -> Iterator[Contradiction]:
     quota = field(facts.cluster, "spec", "config", "quotaBytes")
+    if quota is None:
+        yield from check_derived_quota(facts)
     quota_bytes = size_bytes(quota)
     if not quota_bytes or not true_condition(facts.cluster, "Ready") or true_condition(facts.cluster, "SmallStorage"):
         return
-    for name, pvc in facts.objects["persistentvolumeclaims"].items():
-        is_own = field(pvc, "metadata", "labels", "quorate.io/cluster-uid") == facts.cluster["metadata"]["uid"]
+    for name, pvc in own_claims(facts).items():
         capacity = field(pvc, "status", "capacity", "storage")
-        if is_own and (size_bytes(capacity) or math.inf) < QUOTAS_PER_VOLUME * quota_bytes:
+        if (size_bytes(capacity) or math.inf) < QUOTAS_PER_VOLUME * quota_bytes:
             evidence = f"PVC {name} has {capacity} for a quota of {quota}"
             yield Contradiction("no SmallStorage", name, OBJECT_SECONDS_MAX, evidence)
 

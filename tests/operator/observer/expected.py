@@ -35,6 +35,7 @@ EXPECTED: dict[str, Expected] = {
     "change_class": {"reclassed": NONE},
     "common_metadata": {"labelled": NONE},
     "compact_when_full": {"switched-on": NONE},
+    "derived_quota": {"following": NONE},
     "expire": {"expired": NONE},
     "export_consent": {"exporter": NONE},
     "export_renewal": {"renewer": NONE},

@@ -18,7 +18,7 @@ class CheckerTest(unittest.TestCase):
     def setUp(self) -> None:
         self.status: Json = status("Ready", "Available", "Recoverable") | {
             "clusterID": "c1", "members": [{"name": "c-0"}], "security": {"endpoint": "https://c"},
-            "forecast": {"source": "a@c1", "revision": 1},
+            "forecast": {"source": "a@c1", "revision": 1}, "quotaBytes": "2Gi",
         }
         metadata = {"name": "c", "namespace": "n", "uid": "u", "resourceVersion": "1"}
         self.cluster = {"metadata": metadata, "spec": {"config": {"quotaBytes": "2Gi"}}, "status": self.status}
@@ -31,7 +31,7 @@ class CheckerTest(unittest.TestCase):
             pods={"c-0": {"status": status("Ready")}},
             services={"c": {}, "c-peers": {}},
             secrets={name: {} for name in ("c-ca", "c-members", "c-root", "c-client", "app")},
-            configmaps={"c-quotas": {}},
+            configmaps={"c-quotas": {}, "c-backend-quota": {}},
             statefulsets={"c": {}},
             poddisruptionbudgets={"c": {}},
             persistentvolumeclaims={"d": {"metadata": {"labels": {"quorate.io/cluster-uid": "u"}}, "status": {"capacity": self.capacity}}},
@@ -72,6 +72,15 @@ class CheckerTest(unittest.TestCase):
         self.capacity["storage"] = "10G"
         self.assertEqual(self.times(), [91])
         self.status.update(status("Ready", "SmallStorage"))
+        self.assertEqual(self.times(), [])
+
+    def test_derived_quota_must_follow_the_lesser_of_request_and_capacity(self) -> None:
+        del self.cluster["spec"]["config"]["quotaBytes"]
+        self.objects["persistentvolumeclaims"]["d"]["spec"] = {"resources": {"requests": {"storage": "20Gi"}}}
+        self.assertEqual(self.times(), [])
+        self.capacity["storage"] = "1Ti"
+        self.assertEqual(self.times(), [91])
+        self.status["quotaBytes"] = "4Gi"
         self.assertEqual(self.times(), [])
 
     def test_suspended_schedule_contradicts_recoverable(self) -> None:
