@@ -80,7 +80,7 @@ tests:
           - exp_labels: {severity: warning, namespace: shop, cluster: demo}
             exp_annotations:
               summary: Cluster shop/demo uses 90% of its quota.
-              action: Delete keys, compact the history, or raise `config.quotaBytes`. The cluster refuses writes at 100 %.
+              action: Delete keys, compact the history, or raise `storage.size`, and `config.quotaBytes` if it is set. The cluster refuses writes at 100 %.
               runbook: docs/monitoring.md#quoratequotaalmostused
 
   - name: early compactions fire until their flood ends, and do not reset the alert on the quota
@@ -155,7 +155,7 @@ tests:
           - exp_labels: {severity: warning, namespace: shop, cluster: demo}
             exp_annotations:
               summary: Cluster shop/demo has compacted its history early, because its store was almost full.
-              action: Run `quorate ctl top --sort written`. Stop the client that writes too much, or raise `config.quotaBytes`.
+              action: Run `quorate ctl top --sort written`. Stop the client that writes too much, or raise `storage.size`, and `config.quotaBytes` if it is set.
               runbook: docs/monitoring.md#quoratehistoryshortened
       - {alertname: QuorateHistoryShortened, eval_time: 25m, exp_alerts: []}
 

@@ -45,7 +45,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Cluster {{ $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} uses {{ $value | humanizePercentage }} of its quota.
-          action: Delete keys, compact the history, or raise `config.quotaBytes`. The cluster refuses writes at 100 %.
+          action: Delete keys, compact the history, or raise `storage.size`, and `config.quotaBytes` if it is set. The cluster refuses writes at 100 %.
           runbook: docs/monitoring.md#quoratequotaalmostused
       # Only the leader counts an early compaction. The alert ends 15 minutes after the last one.
       - alert: QuorateHistoryShortened
@@ -53,7 +53,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Cluster {{ $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} has compacted its history early, because its store was almost full.
-          action: Run `quorate ctl top --sort written`. Stop the client that writes too much, or raise `config.quotaBytes`.
+          action: Run `quorate ctl top --sort written`. Stop the client that writes too much, or raise `storage.size`, and `config.quotaBytes` if it is set.
           runbook: docs/monitoring.md#quoratehistoryshortened
       - alert: QuoratePrefixQuotaAlmostUsed
         expr: >-
