@@ -197,7 +197,6 @@ impl Demo {
                 format!("--initial-cluster={cluster}"),
                 "--log-format=console".to_owned(),
                 "--quorate-compact-when-full".to_owned(),
-                "--quorate-compress".to_owned(),
             ];
             flags.extend(demo.certs.iter().flat_map(|dir| certs::member_flags(dir, name)));
             let quota_flag = |path: &PathBuf| format!("--quorate-quota-file={}", path.display());

@@ -89,16 +89,17 @@ pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
     let mut warnings = preflight::check_files(&config, &migration).map_err(refused)?;
     preflight::check_listeners(&config).map_err(refused)?;
     warnings.extend(check_other_settings(&config)?);
-    for warning in warnings.iter().chain(&migration.check(&setup, config.join.drops_v2, goal)?) {
+    let compression = crate::server::compression(&config);
+    warnings.extend(migration.check(&setup, compression, config.join.drops_v2, goal)?);
+    for warning in &warnings {
         say(&format!("Warning: {warning}."));
     }
     if args.get_flag("check") {
         say(&format!("{dir} can be migrated."));
         return Ok(());
     }
-    let kept = migration.run_with(&setup, crate::server::compression(&config), |percent| {
-        say(&format!("Converted {percent} %"))
-    })?;
+    let kept =
+        migration.run(&setup, compression, |percent| say(&format!("Converted {percent} %")))?;
     let kept: Vec<_> = kept.iter().map(|dir| dir.display().to_string()).collect();
     say(&format!(
         "Migrated {dir}. Start the member with the flags of etcd.\n\

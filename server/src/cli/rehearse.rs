@@ -78,6 +78,7 @@ pub(super) fn run(args: &ArgMatches) -> Result<(), ConfigError> {
     let signals = count_signals().map_err(cannot_start)?;
     let plan = Plan {
         setup: setup(&config, Arc::new(OsFs)).map_err(cannot_start)?,
+        compression: crate::server::compression(&config),
         drops_v2: config.join.drops_v2,
         endpoints: endpoints(args, &config),
         credentials,

@@ -124,7 +124,8 @@ pub(super) fn read(settings: &Settings, notices: &mut Vec<String>) -> (InitialCl
         avoids_slow_disks,
         when_cut_off,
         compacts_when_full: settings.flag("quorate-compact-when-full"),
-        compresses: settings.flag("quorate-compress"),
+        compresses: (!settings.is_default("quorate-compress"))
+            .then(|| settings.flag("quorate-compress")),
         quotas,
     };
     (cluster, join)

@@ -168,8 +168,8 @@ pub struct JoinConfig {
     pub(crate) when_cut_off: WhenCutOff,
     /// Whether the leader compacts history before it fills the store.
     pub(crate) compacts_when_full: bool,
-    /// Whether the state store compresses the rows that it writes.
-    pub(crate) compresses: bool,
+    /// The value of `--quorate-compress`, if it is given. Its default depends on whether the operator has started the process.
+    pub(crate) compresses: Option<bool>,
     /// The file with the quotas per prefix, which may be in `start_dir`.
     pub(crate) quotas: Option<QuotaSource>,
 }

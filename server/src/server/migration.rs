@@ -39,15 +39,14 @@ fn migrate(config: &Config, is_listening: bool) -> Result<(), ServerError> {
         preflight::check_listeners(config)?;
     }
     let warnings = preflight::check_files(config, &migration)?;
-    for warning in
-        warnings.iter().chain(&migration.check(setup, config.join.drops_v2, Goal::Start)?)
-    {
+    let compression = options::compression(config);
+    let notices = migration.check(setup, compression, config.join.drops_v2, Goal::Start)?;
+    for warning in warnings.iter().chain(&notices) {
         tracing::warn!("{warning}");
     }
     tracing::info!(data_dir = %setup.data_dir.display(), "migrating the data directory of etcd");
-    let kept = migration.run_with(setup, options::compression(config), |percent| {
-        tracing::info!(percent, "converting the keys")
-    })?;
+    let kept = migration
+        .run(setup, compression, |percent| tracing::info!(percent, "converting the keys"))?;
     tracing::info!(
         ?kept,
         "migrated the data directory; delete etcd's files once the cluster works"

@@ -125,8 +125,9 @@ pub(super) fn options(
     Ok(AllOptions { released, space_limits: space_limits(config), flush_scale_max })
 }
 
+/// Returns the compression of a member. The operator, whose members have `--start-dir`, says "off" by omitting the setting.
 pub(crate) fn compression(config: &Config) -> Compression {
-    Compression::of_setting(config.join.compresses)
+    Compression::of_setting(config.join.compresses.unwrap_or(config.join.start_dir.is_none()))
 }
 
 /// Returns the storage for the states that a member receives from its peers.

@@ -5,7 +5,7 @@
 //!
 //! | fact | rule | effect |
 //! |---|---|---|
-//! | [`JobSigns::reports_to_kubernetes`] | The report's file has the name `termination-log`. | A command waits for an earlier attempt, and accepts its work. `restore` bumps only with `--bump-revision`. |
+//! | [`JobSigns::reports_to_kubernetes`] | The report's file has the name `termination-log`. | A command waits for an earlier attempt, and accepts its work. `restore` bumps only with `--bump-revision`, and a restore compresses only with `QUORATE_COMPRESS`. |
 //! | [`JobSigns::has_result_for_kubernetes`] | The file of `--result` has that name. | `last-entry` waits. `save` accepts a snapshot only with both signs. |
 //! | [`JobSettings::is_readable_by_all`] | Its variable is `true`, or is unset while `--result` is exactly [`RESULT_FILE`]. | All users may read a snapshot. |
 

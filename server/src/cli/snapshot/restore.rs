@@ -27,11 +27,12 @@ use crate::cli::discovery::find_members;
 use crate::cli::{config_of_stopped_member, variables};
 use crate::config::{self, Config};
 use crate::member::runtime::{RecoverError, Setup, survivor};
-use crate::server::{compression, setup};
+use crate::server::setup;
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::{DataDir, DataDirError};
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
+use crate::storage::state::Compression;
 use crate::text::shell_word;
 use crate::tools::backup::archive::{Archive, Target, TimelineId, time_text};
 use crate::tools::backup::commands::error::{CommandError, failed, restore_refused};
@@ -162,7 +163,15 @@ fn options(args: &ArgMatches, job: &JobSettings, config: &Config) -> RestoreOpti
         min_revision: *args.get_one("min-revision").expect("it has a default"),
         refuses_auth: job.refuses_auth,
         accepts_lost_users: args.get_flag(ACCEPT_LOST_USERS),
-        compression: compression(config),
+        compression: compression(config, job),
+    }
+}
+
+/// The operator turns compression off by a Job without the variable, also with an image that is newer than itself.
+fn compression(config: &Config, job: &JobSettings) -> Compression {
+    match config.join.compresses {
+        None if job.signs.is_job() => Compression::of_setting(false),
+        _ => crate::server::compression(config),
     }
 }
 
@@ -304,7 +313,7 @@ pub(super) async fn resume(
         min_revision: 0,
         refuses_auth: job.refuses_auth,
         accepts_lost_users: false,
-        compression: compression(&config),
+        compression: compression(&config, job),
     };
     let request = ResumeRequest {
         backups: backups(invocation)?,

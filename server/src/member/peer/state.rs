@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_proto::quoratepb as pb;
@@ -38,6 +38,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// state.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(20);
+/// A [`Misfit`] lasts so many times as long as its transfer has taken.
+const MISFIT_PAUSE_FACTOR: u32 = 10;
+/// A [`Misfit`] ends once the state or the free space has changed by this share.
+const MISFIT_CHANGE_SHARE: u64 = 16;
 
 /// The details of a status about a full disk, and about any other failure to store a state.
 const NO_SPACE: &[u8] = b"quorate: no space";
@@ -190,9 +194,7 @@ impl StateStorage {
 
     /// Begins to store the state `head`.
     pub fn receiver(&self, head: &StateHead) -> Result<StateReceiver, ReceiveError> {
-        let mut receiver = StateReceiver::create(self.fs.clone(), &self.dir, self.identity, head)?;
-        receiver.set_compression(self.compression);
-        Ok(receiver)
+        StateReceiver::create(self.fs.clone(), &self.dir, self.identity, head, self.compression)
     }
 
     /// Deletes the stored states.
@@ -210,10 +212,32 @@ pub async fn offer(handle: &Handle, head: &StateHead) -> Result<bool, RequestErr
     }
 }
 
+/// A state that has not fitted the disk.
+///
+/// With compression, only the transfer itself shows that. The leader would repeat it every few seconds, and each attempt
+/// would fill the disk down to its reserve. So the member refuses the next attempts at once, until more space is free, the
+/// state has shrunk, or much time has passed, in which other values may have replaced those that do not compress.
+struct Misfit {
+    size_bytes: u64,
+    free_bytes: u64,
+    until: Instant,
+    refusal: Status,
+}
+
+impl Misfit {
+    /// Returns whether a state of `size_bytes` would fail in the same way.
+    fn would_repeat(&self, size_bytes: u64, free_bytes: u64, now: Instant) -> bool {
+        let has_shrunk = size_bytes < self.size_bytes - self.size_bytes / MISFIT_CHANGE_SHARE;
+        let has_more_space = free_bytes > self.free_bytes + self.free_bytes / MISFIT_CHANGE_SHARE;
+        now < self.until && !has_shrunk && !has_more_space
+    }
+}
+
 /// Receives states, one at a time.
 pub(super) struct Receiver {
     storage: Arc<StateStorage>,
-    busy: Mutex<()>,
+    /// Held during a transfer. Has the last attempt, if that has lacked space.
+    busy: Mutex<Option<Misfit>>,
 }
 
 impl Receiver {
@@ -228,19 +252,33 @@ impl Receiver {
         requests: (Streaming<pb::StateRequest>, Arrivals),
         handle: &Handle,
     ) -> Result<(), Status> {
-        let _busy = self
+        let mut misfit = self
             .busy
             .try_lock()
             .map_err(|_| Status::unavailable("the member is receiving another state snapshot"))?;
         let head = head_from_wire(first.head.clone()).ok_or_else(|| {
             Status::invalid_argument("the first request does not describe the state")
         })?;
+        let storage = self.storage.clone();
+        let free_bytes = blocking(move || storage.fs.free_space(&storage.dir)).await?.free_bytes;
+        let began = Instant::now();
+        if let Some(last) =
+            misfit.as_ref().filter(|last| last.would_repeat(head.size_bytes, free_bytes, began))
+        {
+            return Err(last.refusal.clone());
+        }
+
         tracing::info!(
             index = head.index,
             size_bytes = head.size_bytes,
             "receiving a state snapshot, because this member lags too far for the log"
         );
-        store(self.storage.clone(), &head, first, requests).await.inspect_err(|status| {
+        let stored = store(self.storage.clone(), &head, first, requests).await;
+        *misfit = stored.clone().err().filter(is_lack_of_space).map(|refusal| {
+            let until = Instant::now() + MISFIT_PAUSE_FACTOR * began.elapsed();
+            Misfit { size_bytes: head.size_bytes, free_bytes, until, refusal }
+        });
+        stored.inspect_err(|status| {
             tracing::warn!(reason = status.message(), "cannot receive the state snapshot");
         })?;
         if offer(handle, &head).await.map_err(|error| Status::unavailable(error.to_string()))? {
@@ -406,4 +444,23 @@ fn part_from_wire(request: pb::StateRequest) -> Result<StatePart, Status> {
         records: request.records.into_iter().map(record).collect::<Result<_, Status>>()?,
         rows: request.rows.into_iter().map(row).collect::<Result<_, Status>>()?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_that_has_not_fitted_is_refused_until_its_cause_may_have_ended() {
+        let now = Instant::now();
+        let until = now + Duration::from_secs(60);
+        let refusal = Status::resource_exhausted("no space");
+        let misfit = Misfit { size_bytes: 1000, free_bytes: 500, until, refusal };
+        assert!(misfit.would_repeat(1000, 500, now));
+        assert!(misfit.would_repeat(990, 510, now), "both numbers vary a little");
+        assert!(misfit.would_repeat(2000, 400, now));
+        assert!(!misfit.would_repeat(900, 500, now), "keys were deleted");
+        assert!(!misfit.would_repeat(1000, 600, now), "the disk was enlarged");
+        assert!(!misfit.would_repeat(1000, 500, until));
+    }
 }

@@ -40,6 +40,7 @@ use crate::logic::state_machine::{
 use crate::storage::backup::{Backup, BackupError};
 use crate::storage::data_dir::{BEFORE_RECOVERY, DataDir, DataDirError};
 use crate::storage::fs::{OpenMode, SharedFs, is_storage_full};
+use crate::storage::state::Compression;
 use crate::storage::wal::{Position, Wal, WalContents, WalError};
 
 /// Repeated bumps end here, so that the new cluster has 2^61 revisions before an overflow.
@@ -151,6 +152,8 @@ pub(super) fn bump(setup: &Setup, recovered: Recovered) -> Result<DataDir, Recov
         compact_begun: keys.begun_compaction(),
         compact_finished: keys.finished_compaction(),
     };
+    // The disk of a compressed store may lack the room for plain rows. A plain store keeps the format of its release.
+    store.set_compression(Compression::of_setting(store.is_compressed()));
     store.flush(FlushBatch {
         generation: replica.generation,
         rows: unflushed.rows,

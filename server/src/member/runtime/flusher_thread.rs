@@ -131,6 +131,11 @@ impl Worker {
     /// # Errors
     /// [`FlusherError`]. The process must end.
     pub fn step(&mut self) -> Result<Step, FlusherError> {
+        // A member knows a leader only if a quorum has elected that leader, and if the leader accepts this member.
+        let has_had_leader = self.handle.status().raft.leader_changes.load(Ordering::Relaxed) > 0;
+        if has_had_leader && let Some(store) = self.flusher.idle_store() {
+            store.note_acceptance();
+        }
         let step = self.flusher.step().or_else(|error| self.survive(error))?;
         self.report(&step);
         self.metrics.disk.defrag_inflight.set(self.flusher.is_rewriting().into());

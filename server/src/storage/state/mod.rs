@@ -69,6 +69,7 @@ pub use self::readable::ReadableRows;
 pub use self::reader::StoreReader;
 pub use self::rewrite::{Rewrite, RewriteProgress, RewriteReport};
 pub use self::row_forms::Compression;
+pub(crate) use self::row_forms::Encoder;
 pub(crate) use self::scrub::Reading;
 pub(crate) use self::seal::RowSum;
 pub use self::tables::{Identity, check_count};
@@ -132,6 +133,8 @@ pub struct StateStore {
     pacer: Arc<Pacer>,
     cache_bytes: usize,
     compression: Compression,
+    /// The setting that waits for [`StateStore::note_acceptance`].
+    deferred_compression: Option<Compression>,
     shared: Arc<Shared>,
     meter: Arc<Meter>,
     header: Header,
@@ -176,6 +179,26 @@ impl StateStore {
     #[doc(hidden)]
     pub fn set_compression(&mut self, compression: Compression) {
         self.compression = compression;
+    }
+
+    /// As [`StateStore::set_compression`], but a plain store stays plain until [`StateStore::note_acceptance`].
+    ///
+    /// The store may be from release 0.7 or older, which cannot open it after the first compressed row. A start flushes the
+    /// entries that it replays from the WAL, also if its peers then refuse the member. The user must then still be able to
+    /// start the former binary. The header does not name its release, so every plain store waits.
+    pub(crate) fn set_compression_once_accepted(&mut self, compression: Compression) {
+        if self.is_compressed() {
+            self.compression = compression;
+        } else {
+            self.deferred_compression = Some(compression);
+        }
+    }
+
+    /// Notes that a quorum has accepted the member of this store.
+    pub(crate) fn note_acceptance(&mut self) {
+        if let Some(compression) = self.deferred_compression.take() {
+            self.compression = compression;
+        }
     }
 
     /// Returns whether the file may have compressed rows, so that release 0.7 refuses it.

@@ -45,7 +45,12 @@ pub(super) struct NewStore {
 
 impl NewStore {
     /// Creates the file, in place of an earlier one that was not completed.
-    pub(super) fn create(fs: &SharedFs, path: &Arc<Path>, header: &Header) -> Result<Self, Fault> {
+    pub(super) fn create(
+        fs: &SharedFs,
+        path: &Arc<Path>,
+        header: &Header,
+        compression: Compression,
+    ) -> Result<Self, Fault> {
         remove_if_exists(&**fs, path)?;
         let create = || -> Result<(OpenFile, PartFile), Fault> {
             let mode = OpenMode::CreateNew;
@@ -65,17 +70,11 @@ impl NewStore {
             path: path.clone(),
             open,
             meter,
-            encoder: Encoder::default(),
+            encoder: Encoder::new(compression),
             live_bytes: 0,
             seal: Seal::default(),
             synced_bytes: 0,
         })
-    }
-
-    /// Call this before the first row.
-    pub(super) fn set_compression(&mut self, compression: Compression) {
-        assert!(!self.encoder.has_compressed(), "the header would lose its mark");
-        self.encoder = Encoder::new(compression);
     }
 
     /// Adds records of the small tables, and rows that are newer than all rows before.

@@ -90,6 +90,7 @@ impl StateStore {
             cache_bytes: options.cache_bytes,
             shared: Shared::new(path.into(), database, flushed, !header.seal.is_unconfirmed),
             compression: Compression::default(),
+            deferred_compression: None,
             meter,
             header,
             running: None,

@@ -128,8 +128,8 @@ impl Rewrite {
             let free_bytes = space.free_bytes;
             return Err(RewriteError::NoSpace { path, needed_bytes, free_bytes });
         }
-        let mut copy = NewStore::create(&store.fs, &part, &store.header).map_err(copy_failed)?;
-        copy.set_compression(store.compression);
+        let copy = NewStore::create(&store.fs, &part, &store.header, store.compression)
+            .map_err(copy_failed)?;
         let deleted = Arc::new(Mutex::new(Vec::new()));
         store.rewrite = Arc::downgrade(&deleted);
         Ok(Self {

@@ -53,14 +53,14 @@ impl Compression {
         Self { row_bytes_min: Some(row_bytes_min) }
     }
 
-    pub(super) fn is_on(self) -> bool {
+    pub(crate) fn is_on(self) -> bool {
         self.row_bytes_min.is_some()
     }
 }
 
 /// Turns rows into the bytes for the file, and reuses its buffers.
 #[derive(Default)]
-pub(super) struct Encoder {
+pub(crate) struct Encoder {
     compression: Compression,
     table: Option<CompressTable>,
     plain: Vec<u8>,
@@ -70,13 +70,21 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    pub(super) fn new(compression: Compression) -> Self {
+    pub(crate) fn new(compression: Compression) -> Self {
         Self { compression, ..Self::default() }
     }
 
     /// Returns whether any row has got the compressed form.
     pub(super) fn has_compressed(&self) -> bool {
         self.has_compressed
+    }
+
+    /// Returns the length that `row` will have in the file, without its checksum.
+    pub(crate) fn stored_bytes(&mut self, row: &Row) -> usize {
+        match self.compression.is_on() {
+            true => self.encode(row).len() - CHECKSUM_BYTES,
+            false => row.stored.len(),
+        }
     }
 
     /// Returns the form of `row` that takes less disk space. An encrypted value does not shrink, and stays plain.

@@ -551,7 +551,10 @@ fn received_state_replaces_store_at_next_start() {
         value: Some(Bytes::from_static(b"value")),
     };
     let rows: Vec<_> = (2..=30).map(|main| row(main, 100)).collect();
-    let receive = || StateReceiver::create(fs.shared(), snap, options().identity, &head).unwrap();
+    let receive = || {
+        StateReceiver::create(fs.shared(), snap, options().identity, &head, Compression::default())
+            .unwrap()
+    };
     let first = StatePart { records: vec![record.clone()], rows: rows[..10].to_vec() };
     let second = StatePart { records: Vec::new(), rows: rows[10..].to_vec() };
 
@@ -582,7 +585,8 @@ fn new_store_writes_each_page_once() {
     let sizes = [600, 3000, 5000, 9000, 20_000];
     let rows: Vec<_> = (2..1500).map(|main| row(main, rng.choice(sizes).unwrap())).collect();
     let header = tables::Header { revision: 1500, ..tables::Header::default() };
-    let mut new = new_store::NewStore::create(&fs.shared(), &path, &header).unwrap();
+    let mut new =
+        new_store::NewStore::create(&fs.shared(), &path, &header, Compression::default()).unwrap();
     assert!(new.append(&[], &rows).is_ok());
     let pages_bytes = new.complete(&[], header).unwrap().live_bytes;
     let written_bytes = new.meter.written_bytes();

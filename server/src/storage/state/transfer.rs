@@ -13,8 +13,9 @@
 //! calls [`install`], which puts the file in the place of the state store. So a crash at any moment leaves a member
 //! with its old state or with the new one.
 //!
-//! The sender announces the size of its rows, but their pages take up to twice as much. So the receiver also measures free
-//! space before each part, and gives up while its member can still write its own files.
+//! The sender announces the plain size of its rows. Their pages take up to twice as much, and compressed rows may take a
+//! hundredth. So only a receiver without compression can refuse a state by that size. Every receiver measures free space
+//! before each part, and gives up while its member can still write its own files.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -134,7 +135,7 @@ impl StateSource {
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
     #[error(
-        "{} needs {needed_bytes} bytes, but {free_bytes} bytes are free; enlarge the disk, or free space on it",
+        "{} needs about {needed_bytes} bytes, but {free_bytes} bytes are free; enlarge the disk, or free space on it",
         path.display()
     )]
     NoSpace { path: PathBuf, needed_bytes: u64, free_bytes: u64 },
@@ -165,6 +166,8 @@ pub struct StateReceiver {
     /// The announced bytes of all rows, and those that have arrived.
     size_bytes: u64,
     received_bytes: u64,
+    /// Whether the disk had room for the announced bytes, above the threshold for low space.
+    fits_plain: bool,
     keeps_reserve: bool,
 }
 
@@ -172,20 +175,23 @@ impl StateReceiver {
     /// Creates the new file in `dir`, in place of an earlier one that was not completed.
     ///
     /// # Errors
-    /// `NoSpace` if the state would make free space low. `Failed` if the disk fails.
+    /// `NoSpace` if free space is low, or if the state would make it low without compression. `Failed` if the disk fails.
     pub fn create(
         fs: SharedFs,
         dir: &Path,
         identity: Identity,
         head: &StateHead,
+        compression: Compression,
     ) -> Result<Self, ReceiveError> {
         let part: Arc<Path> = dir.join("received.part").into();
         let _inside = panics::enter(&part);
         let failed = |fault| ReceiveError::Failed { path: part.to_path_buf(), fault };
         remove_if_exists(&*fs, &part).map_err(failed)?;
         let space = fs.free_space(dir).map_err(|error| failed(error.into()))?;
-        let needed_bytes = head.size_bytes + space.low_bytes();
-        if space.free_bytes < needed_bytes {
+        let needed_bytes = head.size_bytes.saturating_add(space.low_bytes());
+        let fits_plain = space.free_bytes >= needed_bytes;
+        let may_fit_compressed = compression.is_on() && !space.is_low();
+        if !fits_plain && !may_fit_compressed {
             let (path, free_bytes) = (dir.to_owned(), space.free_bytes);
             return Err(ReceiveError::NoSpace { path, needed_bytes, free_bytes });
         }
@@ -205,7 +211,7 @@ impl StateReceiver {
         };
         let index = ReceivedIndex::begin(fs.clone(), dir, index_head);
         let index = index.map_err(|error| failed(error.into()))?;
-        let new = NewStore::create(&fs, &part, &header).map_err(failed)?;
+        let new = NewStore::create(&fs, &part, &header, compression).map_err(failed)?;
         Ok(Self {
             fs,
             dir: dir.to_owned(),
@@ -214,18 +220,16 @@ impl StateReceiver {
             header,
             size_bytes: head.size_bytes,
             received_bytes: 0,
+            fits_plain,
             keeps_reserve: true,
         })
     }
 
-    /// Lets the file fill the disk. Use this only if no member runs on the data directory.
-    pub(crate) fn use_all_space(&mut self) {
-        self.keeps_reserve = false;
-    }
-
-    /// Call this before the first part. The checks of free space still assume plain rows, because values may be encrypted.
-    pub(crate) fn set_compression(&mut self, compression: Compression) {
-        self.new.set_compression(compression);
+    /// Lets the pages of the rows take the reserve. Use this only if no member runs on the data directory.
+    ///
+    /// A state that can only fit by its compression keeps the reserve, because its size may be any multiple of the disk's.
+    pub(crate) fn allow_use_of_reserve(&mut self) {
+        self.keeps_reserve = !self.fits_plain;
     }
 
     /// Lets the key index for the first start take a quarter of `free_bytes` of memory.
@@ -239,9 +243,7 @@ impl StateReceiver {
     /// `NoSpace` if the disk is almost full. `Refused` if the rows do not ascend. `Failed` if the disk fails.
     pub fn append(&mut self, part: &StatePart) -> Result<(), ReceiveError> {
         let part_bytes = part.rows.iter().map(Row::cost_bytes).sum();
-        if self.keeps_reserve {
-            self.check_free_space(part_bytes)?;
-        }
+        self.check_free_space(part_bytes, self.keeps_reserve)?;
         self.received_bytes += part_bytes;
         let _inside = panics::enter(&self.new.path);
         let path = self.new.path.to_path_buf();
@@ -253,19 +255,26 @@ impl StateReceiver {
         Ok(())
     }
 
-    /// Refuses a part that could reach into the reserve. Other programs may use the disk too.
-    fn check_free_space(&self, part_bytes: u64) -> Result<(), ReceiveError> {
+    /// Returns the disk space that the file has taken so far.
+    pub(super) fn disk_bytes(&self) -> u64 {
+        self.new.meter.disk_bytes()
+    }
+
+    /// Refuses a part that could fill the disk, or reach into a kept reserve. Other programs may use the disk too.
+    fn check_free_space(&self, part_bytes: u64, keeps_reserve: bool) -> Result<(), ReceiveError> {
         let path = self.dir.clone();
         let space = match self.fs.free_space(&path) {
             Ok(space) => space,
             Err(error) => return Err(ReceiveError::Failed { path, fault: error.into() }),
         };
-        let least_bytes = 2 * part_bytes + RESERVE_BYTES_MAX.min(space.low_bytes() / 2);
+        let reserve_bytes =
+            if keeps_reserve { RESERVE_BYTES_MAX.min(space.low_bytes() / 2) } else { 0 };
+        let least_bytes = 2 * part_bytes + reserve_bytes;
         if space.free_bytes >= least_bytes {
             return Ok(());
         }
         // The failure removes the file, so its space counts as free. The missing rows will be as dense as the received ones.
-        let file_bytes = self.new.meter.disk_bytes();
+        let file_bytes = self.disk_bytes();
         let growth = self.size_bytes as f64 / self.received_bytes.max(1) as f64;
         let whole_bytes =
             ((file_bytes as f64 * growth) as u64).min(self.size_bytes.saturating_mul(2));
@@ -281,7 +290,7 @@ impl StateReceiver {
         let _inside = panics::enter(&self.new.path);
         let mut finish = || -> Result<(), Fault> {
             self.new.complete(&[], self.header)?;
-            if self.check_free_space(self.index.memory_bytes() as u64).is_ok() {
+            if self.check_free_space(self.index.memory_bytes() as u64, true).is_ok() {
                 // Without the index file, the start reads all rows.
                 let _ = self.index.write();
             }

@@ -376,9 +376,9 @@ impl Extent {
         let Identity { cluster_id, incarnation, .. } = *identity;
         let (snap_dir, of_store) =
             (data_dir.snap_dir(), state::Identity { cluster_id, incarnation });
-        let mut receiver = StateReceiver::create(fs.clone(), &snap_dir, of_store, &head)?;
-        receiver.use_all_space();
-        receiver.set_compression(compression);
+        let mut receiver =
+            StateReceiver::create(fs.clone(), &snap_dir, of_store, &head, compression)?;
+        receiver.allow_use_of_reserve();
         receiver.set_free_memory(process_memory::free_bytes(process_memory::limit_bytes()));
         let records = inventory.to_rows(compact_scheduled, compact_finished);
         receiver.append(&StatePart { records, rows: Vec::new() })?;

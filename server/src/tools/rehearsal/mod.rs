@@ -38,6 +38,7 @@ use self::scratch::{ScratchDir, ScratchStore};
 use self::source::Source;
 use crate::member::runtime::Setup;
 use crate::storage::etcd::{EtcdError, EtcdMember, FollowError, LiveWal};
+use crate::storage::state::Compression;
 use crate::text;
 use crate::tools::backup::{Forecast, MigrateError, Migration};
 use crate::tools::client::Credentials;
@@ -55,6 +56,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Plan<'a> {
     /// The member as a migration would see it. Its directories are etcd's.
     pub(crate) setup: Setup,
+    pub(crate) compression: Compression,
     pub(crate) drops_v2: bool,
     /// The rehearsal chooses the endpoint of the member that owns the WAL.
     pub(crate) endpoints: Vec<String>,
@@ -239,7 +241,8 @@ impl<'a> Rehearsal<'a> {
         let wal = LiveWal::open(&self.wal_dir, etcd.inventory.applied_index)?;
         self.has_peers = etcd.inventory.members.len() > 1;
         let converting = Instant::now();
-        let mut forecast = Forecast::new(setup, &etcd, *drops_v2, self.dir.path())?;
+        let mut forecast =
+            Forecast::new(setup, &etcd, self.plan.compression, *drops_v2, self.dir.path())?;
         let migration = Migration::Whole(Box::new(etcd));
         check_settings(&migration, &mut forecast);
         let Migration::Whole(etcd) = migration else {

@@ -21,7 +21,7 @@ use crate::storage::etcd::EtcdMember;
 use crate::storage::flusher::{Flusher, FlusherOptions, Step};
 use crate::storage::fs::FileSystem as _;
 use crate::storage::os_fs::OsFs;
-use crate::storage::state::{Compression, StoreReader};
+use crate::storage::state::StoreReader;
 use crate::storage::wal::WalOptions;
 use crate::text::size;
 use crate::tools::backup::{MigrateError, convert, used_bytes};
@@ -172,9 +172,9 @@ impl ScratchStore {
         };
         let progress = |percent| (plan.show_progress)(&format!("Converted {percent} %"));
         let dirs = (&*setup.data_dir, &*setup.data_dir.join("member/wal"));
-        convert(&setup, etcd, dirs, Compression::default(), progress)
-            .map_err(MigrateError::from)?;
-        let recovered = recover(&setup, &Progress::default()).map_err(Stop::store)?;
+        convert(&setup, etcd, dirs, plan.compression, progress).map_err(MigrateError::from)?;
+        let mut recovered = recover(&setup, &Progress::default()).map_err(Stop::store)?;
+        recovered.store.set_compression(plan.compression);
         let view = recovered.view;
         view.write().pack_tombstones();
         let options = FlusherOptions::new(recovered.data_dir.index_dir(), setup.cluster_id);

@@ -59,6 +59,29 @@ fn format_changes_with_the_first_compressed_row_through_any_power_failure() {
 }
 
 #[test]
+fn only_a_plain_store_waits_for_its_acceptance() {
+    let fs = TestFs::recording("member");
+    let start = || {
+        let mut store = open(&fs).store;
+        store.set_compression_once_accepted(Compression::of_setting(true));
+        store
+    };
+    let mut store = start();
+    store.flush(pods(2..5)).unwrap();
+    rewrite(&mut store, 7).unwrap();
+    assert!(!store.is_compressed());
+    store.note_acceptance();
+    store.flush(pods(5..8)).unwrap();
+    assert!(store.is_compressed());
+    store.close().unwrap();
+
+    let mut store = start();
+    let before_bytes = store.space().live_bytes;
+    store.flush(pods(8..9)).unwrap();
+    assert!(store.space().live_bytes - before_bytes < VALUE_BYTES as u64);
+}
+
+#[test]
 fn rewrite_follows_the_setting_in_both_directions() {
     let fs = TestFs::recording("member");
     let mut store = open(&fs).store;

@@ -32,8 +32,14 @@ fn rows_of(prefix: &str) -> Vec<Row> {
 
 fn receive(fs: &TestFs, rows: &[Row], free_memory_bytes: usize) {
     [SNAP, INDEX].iter().for_each(|path| fs.shared().create_dir_all(Path::new(path)).unwrap());
-    let mut receiver =
-        StateReceiver::create(fs.shared(), Path::new(SNAP), options().identity, &head()).unwrap();
+    let mut receiver = StateReceiver::create(
+        fs.shared(),
+        Path::new(SNAP),
+        options().identity,
+        &head(),
+        Compression::default(),
+    )
+    .unwrap();
     receiver.set_free_memory(free_memory_bytes);
     let meta = MetaRecords { compact_scheduled: 9, compact_finished: 4, ..MetaRecords::default() };
     receiver.append(&StatePart { records: meta.to_rows(), rows: Vec::new() }).unwrap();

@@ -11,6 +11,7 @@ use crate::storage::backup::ImageError;
 use crate::storage::data_dir::{ETCD_MIGRATION, exit};
 use crate::storage::etcd::{EtcdError, EtcdMember, V2Data};
 use crate::storage::os_fs::check_writable;
+use crate::storage::state::{Compression, Encoder};
 use crate::tools::backup::restore::{Contents, RestoreOptions, revision_of};
 
 const V2_REMEDY: &str = "copy the data that you need to the v3 API, and add --quorate-drop-v2";
@@ -53,6 +54,7 @@ impl Migration {
     pub(crate) fn check(
         &self,
         setup: &Setup,
+        compression: Compression,
         drops_v2: bool,
         goal: Goal,
     ) -> Result<Vec<String>, MigrateError> {
@@ -69,10 +71,13 @@ impl Migration {
         }
         let mut notices = check_v2(etcd, drops_v2).map_err(|refusal| refusal.of(setup))?;
         check_permissions(setup)?;
-        let state_bytes = read_state(setup, etcd).map_err(EtcdError::from)?;
-        for disk in space::disks(setup, etcd, state_bytes, None) {
-            notices.extend(disk.check(setup, goal)?);
-        }
+        // Compressing each row only to measure it prolongs the member's downtime, so first try the plain sizes.
+        let plain = check_space(setup, etcd, Compression::of_setting(false), goal);
+        let fits_plain = plain.as_ref().is_ok_and(Vec::is_empty);
+        notices.extend(match compression.is_on() && !fits_plain {
+            true => check_space(setup, etcd, compression, goal)?,
+            false => plain?,
+        });
         etcd.check_not_awaited()?;
         Ok(notices)
     }
@@ -94,10 +99,11 @@ impl Forecast {
     pub(crate) fn new(
         setup: &Setup,
         etcd: &EtcdMember,
+        compression: Compression,
         drops_v2: bool,
         scratch: &Path,
     ) -> Result<Self, MigrateError> {
-        let state_bytes = read_state(setup, etcd).map_err(EtcdError::from)?;
+        let state_bytes = read_state(setup, etcd, compression).map_err(EtcdError::from)?;
         let mut forecast = Self { state_bytes, ..Self::default() };
         let member = setup.data_dir.join("member");
         let wal_dir = setup.wal_dir.clone().unwrap_or_else(|| member.join("wal"));
@@ -114,7 +120,7 @@ impl Forecast {
             }
             checked => checked.map(|()| None),
         });
-        for disk in space::disks(setup, etcd, state_bytes, Some(scratch)) {
+        for disk in space::disks(setup, etcd, state_bytes, compression, Some(scratch)) {
             forecast.needed_bytes += disk.needed_bytes(setup)?;
             forecast.add(disk.check(setup, Goal::Writes));
         }
@@ -169,8 +175,24 @@ fn check_permissions(setup: &Setup) -> Result<(), MigrateError> {
     Ok(())
 }
 
+/// Reads the database, and checks the free space for its conversion. Returns warnings.
+fn check_space(
+    setup: &Setup,
+    etcd: &EtcdMember,
+    compression: Compression,
+    goal: Goal,
+) -> Result<Vec<String>, MigrateError> {
+    let state_bytes = read_state(setup, etcd, compression).map_err(EtcdError::from)?;
+    let disks = space::disks(setup, etcd, state_bytes, compression, None);
+    disks.iter().filter_map(|disk| disk.check(setup, goal).transpose()).collect()
+}
+
 /// Reads the database as the conversion and then the start will. Returns the estimated size of the state store.
-fn read_state(setup: &Setup, etcd: &EtcdMember) -> Result<u64, ImageError> {
+fn read_state(
+    setup: &Setup,
+    etcd: &EtcdMember,
+    compression: Compression,
+) -> Result<u64, ImageError> {
     let image = &etcd.image;
     let extent = Contents::read(image, RestoreOptions::default())?.extent;
     let mut tables = etcd.inventory.to_rows(extent.compact_scheduled, extent.compact_finished);
@@ -182,9 +204,10 @@ fn read_state(setup: &Setup, etcd: &EtcdMember) -> Result<u64, ImageError> {
     Restored::from_rows(tables).map_err(|error| image.damaged(error.to_string()))?;
 
     let (mut rows, mut restorer) = (image.records("key"), KeySpace::restore(setup.limits));
+    let mut encoder = Encoder::new(compression);
     while let Some((key, stored)) = rows.next_record()? {
-        state_bytes += space::record_bytes(key.len() + stored.len());
         let row = Row { key: revision_of(image, &key)?, stored };
+        state_bytes += space::record_bytes(key.len() + encoder.stored_bytes(&row));
         // An empty row marks only a revision.
         if !row.stored.is_empty() {
             restorer.row(&row).map_err(|error| image.damaged(error.to_string()))?;

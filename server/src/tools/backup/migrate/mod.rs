@@ -141,15 +141,6 @@ impl Migration {
     pub fn run(
         self,
         setup: &Setup,
-        progress: impl FnMut(u64),
-    ) -> Result<Vec<PathBuf>, MigrateError> {
-        self.run_with(setup, Compression::default(), progress)
-    }
-
-    /// As [`Migration::run`], with the compression of the new state store.
-    pub(crate) fn run_with(
-        self,
-        setup: &Setup,
         compression: Compression,
         progress: impl FnMut(u64),
     ) -> Result<Vec<PathBuf>, MigrateError> {

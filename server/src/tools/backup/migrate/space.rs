@@ -12,6 +12,7 @@ use crate::member::runtime::Setup;
 use crate::storage::data_dir::ETCD_MIGRATION;
 use crate::storage::etcd::EtcdMember;
 use crate::storage::free_space::FreeSpace;
+use crate::storage::state::Compression;
 
 const MIB: u64 = 1 << 20;
 const PAGE_BYTES: u64 = 4096;
@@ -44,7 +45,7 @@ pub(crate) enum Goal {
 /// The bytes that a migration and the start write to one file system.
 #[derive(Clone, Copy, Default)]
 struct Demand {
-    /// The size of etcd's database, if the state store is on this file system.
+    /// The room that the conversion demands for etcd's database, if the state store is on this file system.
     database_bytes: Option<u64>,
     /// The least size of the state store.
     records_bytes: u64,
@@ -63,8 +64,6 @@ struct Needs {
 
 impl Demand {
     fn needs(self, low_bytes: u64) -> Needs {
-        // The conversion demands room for the whole database above the threshold for low space, even if most of the
-        // database's pages are free.
         let Demand { database_bytes, records_bytes, wal_bytes, spare_bytes } = self;
         let conversion_bytes = database_bytes.map_or(0, |bytes| bytes + low_bytes);
         let start_bytes = wal_bytes + conversion_bytes.max(records_bytes);
@@ -90,12 +89,18 @@ pub(super) fn disks<'a>(
     setup: &'a Setup,
     etcd: &EtcdMember,
     records_bytes: u64,
+    compression: Compression,
     scratch: Option<&Path>,
 ) -> Vec<Disk<'a>> {
     let spare_bytes = setup.wal.segment_bytes;
     let entries = etcd.entries.iter().map(|entry| entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES);
     let wal_bytes = entries.sum::<u64>().div_ceil(spare_bytes).max(1) * spare_bytes;
-    let database_bytes = Some(etcd.image.bytes());
+    // Without compression, the conversion demands room for the whole database above the threshold for low space, even if
+    // most of the database's pages are free. With compression, such room for the state store is enough too.
+    let database_bytes = Some(match compression.is_on() {
+        true => etcd.image.bytes().min(records_bytes),
+        false => etcd.image.bytes(),
+    });
     let state = Demand { database_bytes, records_bytes, ..Demand::default() };
     let wal = Demand { wal_bytes, spare_bytes, ..Demand::default() };
 
