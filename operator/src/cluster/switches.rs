@@ -50,6 +50,15 @@ pub(crate) fn variables(mut switches: ConfigSwitches) -> impl Iterator<Item = En
     on.map(|switch| variable(switch.variable, "true"))
 }
 
+/// Returns the variable for compression that the members have, from the operator or from the user.
+///
+/// A restore Job needs it too, because the data may not fit its PVC without compression. For members and Jobs alike, a
+/// missing variable means "off".
+pub(crate) fn compression_variable(spec: &ClusterSpec, switches: ConfigSwitches) -> Option<EnvVar> {
+    let own = spec.pods.pod_template.env.iter().cloned();
+    own.chain(variables(switches)).find(|variable| variable.name == COMPRESS)
+}
+
 /// Refuses a field beside a user's own variable, which would make that field do nothing.
 pub(crate) fn errors(spec: &ClusterSpec) -> impl Iterator<Item = String> {
     let has_both = |switch: &ConfigSwitch| {

@@ -190,7 +190,7 @@ pub(crate) struct Config {
     pub(crate) quota_bytes: Option<Quantity>,
     pub(crate) auto_compaction: AutoCompaction,
     /// Near the quota, compacts history that `autoCompaction` would still keep, so that writes go on. Needs version 0.8
-    /// in `image`. Default: true if an operator of 0.8 or later created the cluster without `bootstrap.fromBackup`.
+    /// in `image`. Default: true for a new cluster; an existing cluster keeps what it has.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) compact_when_full: Option<bool>,
     /// Compresses large values on the members' disks. Needs version 0.8 in `image`, and a defragmentation without it before
@@ -225,7 +225,7 @@ impl Default for Config {
     }
 }
 
-/// The values of the `config` fields whose default depends on how and when the cluster was created.
+/// The values of the `config` fields whose default depends on when the cluster was created.
 ///
 /// The CRD has no default for such a field, because that would reach existing clusters. Instead the operator records
 /// this struct for each new cluster, in the annotation [`DEFAULTS`]. A record of an earlier release lacks the later

@@ -21,6 +21,7 @@ use crate::backup::{job, settings};
 use crate::cluster::decide::bootstrap;
 use crate::cluster::desired::{Cluster, map};
 use crate::cluster::inventory::{Volume, template_name};
+use crate::cluster::switches::compression_variable;
 use crate::owners::uncontrolled_job;
 use crate::pods;
 use crate::values::{Version, bytes, hash, version};
@@ -116,8 +117,10 @@ pub(crate) fn filling_by(
     let mut spec = job::restoring(object, store, args, DATA);
     pods::mount_claim(job::pod_of(&mut spec), into.claim.clone(), pods::mount("data", DATA));
     job::set_variable(&mut spec, REPORT_VARIABLE, job::RESULT_FILE);
-    if cluster.switches.compress {
-        job::set_variable(&mut spec, crate::cluster::switches::COMPRESS, "true");
+    if let Some(compression) = compression_variable(&cluster.spec, cluster.switches) {
+        let env = job::pod_of(&mut spec).containers[0].env.get_or_insert_default();
+        env.retain(|variable| variable.name != compression.name);
+        env.push(compression);
     }
     spec
 }

@@ -16,7 +16,9 @@ use kube::{Api, ResourceExt as _};
 use serde_json::json;
 
 use super::rollout;
-use crate::api::keys::{CLUSTER_DOMAIN, COPY, DEFAULTS, IMAGE, RESTART, SWITCHES_ANNOTATION};
+use crate::api::keys::{
+    CLUSTER_DOMAIN, COPY, DEFAULTS, IMAGE, MEMBER_ANNOTATION, RESTART, SWITCHES_ANNOTATION,
+};
 use crate::api::v1alpha1::{
     ClusterSpec, ConfigSwitches, Defaults, Image, QuorateCluster, RecordedDefaults,
 };
@@ -99,21 +101,20 @@ fn missing_records(
 
 /// Chooses the defaults of the switches for a cluster that has neither a record nor a StatefulSet.
 ///
-/// Such a cluster is not always new: it may have adopted PVCs, whose members must go on as they were. The data of
-/// `fromBackup` has a past too, and its owner may keep history on purpose. `fromNewest` counts as new, because the same
-/// manifest creates the first cluster and its successors, which must all behave alike.
+/// Both switches are on for a new cluster, wherever its data comes from. But a cluster whose PVCs have served a member
+/// continues an earlier cluster, whose owner may keep history on purpose, or may want to go back to 0.7. That cluster
+/// keeps what the PVCs note beside the member, and no note means "off". A PVC without a member's ID is empty, or has data
+/// from a volume snapshot. Such data may only fit its volume with compression, so it counts as new, like a backup.
 ///
 /// Members of 0.7 would ignore the setting of compression until their upgrade, which would then end their way back unasked.
 fn choose_switches(object: &QuorateCluster, children: &Children) -> ConfigSwitches {
-    if children.claims.is_empty() {
-        let is_new = object.spec.bootstrap.from_backup.is_none();
-        let has_old_image =
-            object.spec.pods.image.tag.as_deref().is_some_and(compression::is_too_old);
-        return ConfigSwitches { compact_when_full: is_new, compress: is_new && !has_old_image };
+    let notes = |key| children.claims.iter().filter_map(move |claim| claim.annotations().get(key));
+    if notes(MEMBER_ANNOTATION).next().is_some() {
+        let noted = notes(SWITCHES_ANNOTATION).find_map(|text| serde_json::from_str(text).ok());
+        return noted.unwrap_or_default();
     }
-    let mut noted =
-        children.claims.iter().filter_map(|claim| claim.annotations().get(SWITCHES_ANNOTATION));
-    noted.find_map(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    let has_old_image = object.spec.pods.image.tag.as_deref().is_some_and(compression::is_too_old);
+    ConfigSwitches { compact_when_full: true, compress: !has_old_image }
 }
 
 /// Returns the restart request with which the pods were created.
@@ -196,6 +197,8 @@ mod tests {
 
     use super::*;
     use crate::api::keys::CLUSTER_UID_LABEL;
+    use crate::api::v1alpha1::{Store, Target};
+    use crate::backup::job::pod_of;
     use crate::cluster::manifests;
     use crate::cluster::manifests::tests::object;
     use crate::cluster::prepare::validate::{Limits, validate};
@@ -322,23 +325,30 @@ mod tests {
     }
 
     #[test]
-    fn new_cluster_compacts_when_full_unless_it_restores_a_backup() {
+    fn new_cluster_compacts_when_full_however_it_begins() {
         let backup = json!({"fromBackup": {"backupRef": {"name": "saved"}}});
         let newest = json!({"fromNewest": {"target": {"volumeClaim": {"name": "backups"}}}});
         for (spec, expected) in [
             (json!({}), &["true"][..]),
             (json!({"bootstrap": newest}), &["true"]),
-            (json!({"bootstrap": backup}), &[]),
-            (json!({"bootstrap": backup, "config": {"compactWhenFull": true}}), &["true"]),
+            (json!({"bootstrap": backup}), &["true"]),
+            (json!({"bootstrap": backup, "config": {"compactWhenFull": false}}), &[]),
             (json!({"config": {"compactWhenFull": false}}), &[]),
         ] {
             assert_eq!(variable(&created(spec.clone())), expected, "{spec}");
         }
+    }
 
-        // Users remove `fromBackup` once the cluster runs, and so does `kubectl quorate restore`.
-        let mut restored = created(json!({"bootstrap": backup}));
-        restored.spec.bootstrap.from_backup = None;
-        assert!(variable(&kept(restored, &Children::default())).is_empty());
+    /// Release 0.8 has recorded "off" for a cluster with `fromBackup`. Users remove that field once the cluster runs.
+    #[test]
+    fn restored_cluster_of_release_0_8_keeps_its_switches_off() {
+        let backup = json!({"bootstrap": {"fromBackup": {"backupRef": {"name": "saved"}}}});
+        for spec in [backup, json!({})] {
+            let mut object = with_spec(spec);
+            object.metadata.annotations = Some(new(&own_image(), true, ConfigSwitches::default()));
+            let cluster = validate(&kept(object, &Children::default()), Limits::default());
+            assert_eq!(cluster.switches, ConfigSwitches::default());
+        }
     }
 
     #[test]
@@ -352,7 +362,7 @@ mod tests {
         let (old, new, off) =
             (of_release_0_7(json!({})), created(json!({})), created(set_to(false)));
         assert!(compresses(&new) && compresses(&of_release_0_7(set_to(true))));
-        assert!(!compresses(&old) && !compresses(&off) && !compresses(&created(backup)));
+        assert!(compresses(&created(backup)) && !compresses(&old) && !compresses(&off));
         assert_eq!(variable(&off), ["true"], "the other switch stays");
         let with_tag = |tag: &str| created(json!({"image": {"tag": tag}}));
         assert!(!compresses(&with_tag("0.7.0")) && compresses(&with_tag("0.8.0")));
@@ -361,6 +371,28 @@ mod tests {
         assert_ne!(template_hash(&off), template_hash(&new));
         let replaced = Children { set: Some(set_of(&new)), ..Children::default() };
         assert!(compresses(&kept(with_spec(json!({})), &replaced)));
+    }
+
+    #[test]
+    fn restore_job_compresses_as_its_members_do() {
+        let own =
+            |value| json!({"podTemplate": {"env": [{"name": switches::COMPRESS, "value": value}]}});
+        for (object, expected) in [
+            (created(json!({})), Some("true")),
+            (created(json!({"config": {"compress": false}})), None),
+            (of_release_0_7(json!({})), None),
+            (of_release_0_7(own("true")), Some("true")),
+            (created(own("false")), Some("false")),
+        ] {
+            let (cluster, target) = (validate(&object, Limits::default()), Target::default());
+            let mut job =
+                manifests::jobs::restoring(&cluster, &object, Store::plain(&target), "saved.db");
+            let container = &pod_of(job.spec.as_mut().unwrap()).containers[0];
+            let env = container.env.iter().flatten();
+            let found = env.filter(|variable| variable.name == switches::COMPRESS);
+            let values: Vec<_> = found.filter_map(|variable| variable.value.as_deref()).collect();
+            assert_eq!(values, Vec::from_iter(expected));
+        }
     }
 
     #[test]
@@ -403,11 +435,19 @@ mod tests {
             let claim = serde_json::from_value(json!({"metadata": metadata})).unwrap();
             Children { claims: vec![claim], ..Children::default() }
         };
-        let switched_on = json!({SWITCHES_ANNOTATION: r#"{"compactWhenFull":true}"#});
-        for (annotations, expected) in [(json!({}), &[][..]), (switched_on, &["true"])] {
+        let switched_on =
+            json!({MEMBER_ANNOTATION: "a1", SWITCHES_ANNOTATION: r#"{"compactWhenFull":true}"#});
+        for (annotations, compact_when_full, compress) in [
+            (json!({MEMBER_ANNOTATION: "a1"}), false, false),
+            (switched_on, true, false),
+            // No member has served from this PVC, for example because its restore has failed.
+            (json!({}), true, true),
+        ] {
             let waiting = kept(with_spec(json!({})), &children("deleted", &annotations));
             assert!(!waiting.annotations().contains_key(DEFAULTS));
-            assert_eq!(variable(&kept(waiting, &children("own", &annotations))), expected);
+            let adopted =
+                validate(&kept(waiting, &children("own", &annotations)), Limits::default());
+            assert_eq!(adopted.switches, ConfigSwitches { compact_when_full, compress });
         }
     }
 
