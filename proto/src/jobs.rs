@@ -39,6 +39,10 @@ pub const LINEAGE_VARIABLE: &str = "SNAPSHOT_LINEAGE";
 /// With this variable, `resume` fails with [`Fault::Doubt`] instead of starting empty, if the target has backups of
 /// another cluster of the owner's name that the variable lacks. An operator before 0.9 does not set it.
 pub const NAMESAKES_VARIABLE: &str = "SNAPSHOT_LIVING_NAMESAKES";
+/// The variable with the bytes of data that the quota of a restored member allows, as a decimal number.
+///
+/// `restore` and `resume` refuse more data with [`Fault::TooLarge`]. History does not count if the restore compacts it.
+pub const DATA_BYTES_MAX_VARIABLE: &str = "SNAPSHOT_DATA_BYTES_MAX";
 /// The variable with the secret age keys that encrypt and decrypt backups.
 pub const KEY_VARIABLE: &str = "QUORATE_BACKUP_KEY";
 
@@ -189,6 +193,9 @@ pub struct Findings {
     /// source. Either that backup names no owner, or the restore is the owner's first copy of another cluster's backup.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub may_be_unrelated: bool,
+    /// The bytes that a quota counts for the backup. A restore sets it if they exceed [`DATA_BYTES_MAX_VARIABLE`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data_bytes: Option<u64>,
 }
 
 /// The two results of `HashKV` for the snapshot of an etcd that was once restored with `--bump-revision`.
@@ -253,6 +260,10 @@ pub enum Fault {
     Stale,
     /// The temporary directory is on a read-only file system (`EROFS`). The operator then mounts a volume there.
     ReadOnlyScratch,
+    /// The temporary directory has no space for a download, or for its plaintext.
+    FullScratch,
+    /// The backup exceeds [`DATA_BYTES_MAX_VARIABLE`], or the disk of the data directory. That directory has no member.
+    TooLarge,
     /// `resume` has read the target, but cannot prove which state is the newest. It has restored nothing.
     Doubt,
     /// Any other failure, and any fault of a later version.

@@ -9,7 +9,8 @@ use quorate_harness::bucket::Bucket;
 use quorate_harness::process::disk::Disk;
 use quorate_harness::process::{Ports, run_to_end};
 use quorate_proto::jobs::{
-    ArchiverStatus, Fault, REPORT_BYTES_MAX, REPORT_VARIABLE, Report, WarningKind, exit,
+    ArchiverStatus, DATA_BYTES_MAX_VARIABLE, Fault, REPORT_BYTES_MAX, REPORT_VARIABLE, Report,
+    WarningKind, exit,
 };
 use serde_json::Value;
 
@@ -161,6 +162,48 @@ fn wrong_key_is_no_defect() -> Outcome {
     }
     let lines = ["save 2.db --archive=archive", "save 2.db --encrypt", "follow archive"];
     assert_faults(&it, &lines.map(|line| (line, Some(Fault::WrongKey))))
+}
+
+#[test]
+fn restore_refuses_only_the_data_that_its_quota_would_count() -> Outcome {
+    const VALUE_BYTES: usize = 100_000;
+    let it = Fixture::start(&quorate())?;
+    for key in ["rewritten", "rewritten", "rewritten", "deleted", "kept"] {
+        it.put(key, vec![7; VALUE_BYTES])?;
+    }
+    it.client.delete("deleted")?;
+    it.save("1.db")?;
+    // Two values are live, and three are history.
+    let cases = [
+        ("1.db", 150_000, Some(2)),
+        ("archive", 150_000, Some(2)),
+        ("1.db --bump-revision=0", 250_000, Some(5)),
+        ("1.db", 250_000, None),
+        ("archive", 250_000, None),
+    ];
+    for (number, (source, bytes_max, refused_values)) in cases.into_iter().enumerate() {
+        let mut restore = command(&it, &format!("restore {source} --data-dir=restored{number}"));
+        let report = report_of(restore.env(DATA_BYTES_MAX_VARIABLE, bytes_max.to_string()))?;
+        let values = report.findings.data_bytes.map(|bytes| bytes / VALUE_BYTES as u64);
+        let expected = (refused_values.map(|_| Fault::TooLarge), refused_values);
+        ensure!((report.fault, values) == expected, "{source} within {bytes_max}: {report:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn full_disk_of_a_restore_is_typed() -> Outcome {
+    let Some(disk) = Disk::mount(1)? else { return Ok(()) };
+    let (mut it, bucket) = (Fixture::start(&quorate())?, Bucket::start()?);
+    it.variables = bucket.variables();
+    for key in ["a", "b"] {
+        it.put(key, Vec::from_iter(std::iter::repeat_with(|| fastrand::u8(..)).take(1 << 20)))?;
+    }
+    assert_faults(&it, &[("save s3://bucket/1.db", None)])?;
+    let mut download = command(&it, "restore s3://bucket/1.db --data-dir=restored");
+    assert_eq!(report_of(download.env("TMPDIR", &disk.root))?.fault, Some(Fault::FullScratch));
+    let line = format!("restore s3://bucket/1.db --data-dir={}/data", disk.root.display());
+    assert_faults(&it, &[(&line, Some(Fault::TooLarge))])
 }
 
 #[test]

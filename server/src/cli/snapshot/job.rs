@@ -16,10 +16,11 @@ use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
 use quorate_proto::jobs::{
-    ACCEPT_LINKED_VARIABLE, BUMP_VARIABLE, CHECKS_TARGET_VARIABLE, LINEAGE_VARIABLE,
-    LivingNamesakes, NAMESAKES_VARIABLE, OWNER_VARIABLE, READABLE_BY_ALL_VARIABLE,
-    REFUSE_AUTH_VARIABLE, REFUSES_KEY_VARIABLE, REFUSES_PLAINTEXT_VARIABLE, REFUSES_STALE_VARIABLE,
-    REPLACES_VARIABLE, REPORT_VARIABLE, RESULT_FILE,
+    ACCEPT_LINKED_VARIABLE, BUMP_VARIABLE, CHECKS_TARGET_VARIABLE, DATA_BYTES_MAX_VARIABLE,
+    LINEAGE_VARIABLE, LivingNamesakes, NAMESAKES_VARIABLE, OWNER_VARIABLE,
+    READABLE_BY_ALL_VARIABLE, REFUSE_AUTH_VARIABLE, REFUSES_KEY_VARIABLE,
+    REFUSES_PLAINTEXT_VARIABLE, REFUSES_STALE_VARIABLE, REPLACES_VARIABLE, REPORT_VARIABLE,
+    RESULT_FILE,
 };
 
 use crate::tools::backup::commands::error::{CommandError, failed, restore_refused};
@@ -42,6 +43,7 @@ pub(super) struct JobSettings {
     pub(super) hashes_bump: bool,
     pub(super) refuses_auth: bool,
     pub(super) checks_target: bool,
+    pub(super) data_bytes_max: Option<u64>,
     /// Empty without its variable.
     pub(super) lineage: String,
     pub(super) living_namesakes: Option<LivingNamesakes>,
@@ -74,6 +76,8 @@ impl JobSettings {
             hashes_bump: is_true(BUMP_VARIABLE),
             refuses_auth: is_true(REFUSE_AUTH_VARIABLE),
             checks_target: is_true(CHECKS_TARGET_VARIABLE),
+            data_bytes_max: var_os(DATA_BYTES_MAX_VARIABLE)
+                .and_then(|text| text.to_str()?.parse().ok()),
             lineage: var_os(LINEAGE_VARIABLE).unwrap_or_default().to_string_lossy().into_owned(),
             living_namesakes: var_os(NAMESAKES_VARIABLE)
                 .map(|text| LivingNamesakes(text.to_string_lossy().into_owned())),

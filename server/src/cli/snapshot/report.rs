@@ -20,6 +20,7 @@ pub(super) fn finish(
 ) -> Result<(), SnapshotError> {
     let result = result.map_err(|error| {
         report.fault = Some(error.fault());
+        report.findings.data_bytes = error.data_bytes();
         let mut lines = match &error {
             CommandError::Defects { findings, .. } => findings.clone(),
             _ => Vec::new(),

@@ -163,6 +163,7 @@ fn options(args: &ArgMatches, job: &JobSettings, config: &Config) -> RestoreOpti
         min_revision: *args.get_one("min-revision").expect("it has a default"),
         refuses_auth: job.refuses_auth,
         accepts_lost_users: args.get_flag(ACCEPT_LOST_USERS),
+        data_bytes_max: job.data_bytes_max,
         compression: compression(config, job),
     }
 }
@@ -313,6 +314,7 @@ pub(super) async fn resume(
         min_revision: 0,
         refuses_auth: job.refuses_auth,
         accepts_lost_users: false,
+        data_bytes_max: job.data_bytes_max,
         compression: compression(&config, job),
     };
     let request = ResumeRequest {

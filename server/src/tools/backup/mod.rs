@@ -1,6 +1,7 @@
 //! Backups outside a running member. [`crate::storage::backup`] has their file format.
 //!
 //! - `restore` turns a backup into the data directory of a new member.
+//! - `quota_check` refuses a backup that exceeds the quota of the new member.
 //! - [`Migration`] converts the data directory of a stopped etcd.
 //! - [`salvage()`] turns the readable part of a data directory into a backup.
 //! - `newest` finds the newest state of one cluster.
@@ -96,6 +97,7 @@ pub(crate) mod encryption;
 pub(crate) mod location;
 mod migrate;
 pub(crate) mod newest;
+mod quota_check;
 mod restore;
 pub(crate) mod resume;
 mod salvage;

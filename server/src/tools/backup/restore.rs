@@ -72,6 +72,8 @@ pub(crate) struct RestoreOptions {
     pub(crate) refuses_auth: bool,
     /// Whether the user accepts a cluster without a login, from a salvage that has lost the users.
     pub(crate) accepts_lost_users: bool,
+    /// The bytes of data that the member's quota allows, if the operator has named them.
+    pub(crate) data_bytes_max: Option<u64>,
     pub(crate) compression: Compression,
 }
 
@@ -112,6 +114,9 @@ pub enum BackupRestoreError {
          and enable authentication before clients can connect"
     )]
     LostUsers,
+    /// Only a restore Job of the operator gets this error.
+    #[error("the backup has {data_bytes} bytes of data, but this volume allows only {bytes_max}")]
+    TooLarge { data_bytes: u64, bytes_max: u64 },
     #[error(transparent)]
     Image(#[from] ImageError),
     #[error(transparent)]
@@ -185,6 +190,7 @@ fn restore_if(
         return Err(BackupRestoreError::LostUsers);
     }
     let contents = Contents::read(image, options)?;
+    options.admit_image(image, contents.extent.compact_scheduled < contents.extent.revision)?;
     create_member(
         setup,
         options.admit(read_users(image)?)?,

@@ -38,6 +38,7 @@ impl Point<'_> {
         plan.users_note.iter().for_each(|note| (report.noted)(note));
         let (users, leases) = (read_users(&plan.base.image)?, std::mem::take(&mut plan.leases));
         let users = options.admit(users)?;
+        options.admit_rows(plan.rows.len() as u64, plan.size_bytes)?;
         let (revision, size_bytes, count) = (self.revision, plan.size_bytes, plan.rows.len());
         let extent = Extent {
             revision,

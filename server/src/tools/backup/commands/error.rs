@@ -12,6 +12,7 @@ use quorate_proto::jobs::{Fault, exit};
 use crate::config::ConfigError;
 use crate::member::runtime::RecoverError;
 use crate::storage::backup::ImageError;
+use crate::storage::fs::is_storage_full;
 use crate::tools::backup::BackupRestoreError;
 use crate::tools::backup::archive::ArchiveError;
 use crate::tools::backup::encryption::DecryptError;
@@ -192,6 +193,10 @@ impl CommandError {
             Self::Key { .. }
             | Self::Plaintext { .. }
             | Self::Decrypt { error: DecryptError::Key(_), .. } => Fault::WrongKey,
+            Self::Decrypt { error: DecryptError::Io(error), .. } if is_storage_full(error) => {
+                Fault::FullScratch
+            }
+            Self::Released(SnapshotError::Restore(error)) => restore_fault(error),
             Self::Archive { error, .. } => archive_fault(error),
             Self::Defects { .. } => Fault::Defects,
             Self::Doubt { .. } => Fault::Doubt,
@@ -200,6 +205,22 @@ impl CommandError {
             | Self::Open { .. }
             | Self::Decrypt { .. }
             | Self::Occupied { .. } => Fault::Other,
+        }
+    }
+
+    /// Returns the size of a backup that a restore has refused as too large.
+    pub(crate) fn data_bytes(&self) -> Option<u64> {
+        let refusal = match self {
+            Self::Released(SnapshotError::Restore(refusal)) => refusal,
+            Self::Archive { error, .. } if let ArchiveError::Restore(refusal) = error.cause() => {
+                refusal
+            }
+            Self::During { error, .. } => return error.data_bytes(),
+            _ => return None,
+        };
+        match refusal {
+            BackupRestoreError::TooLarge { data_bytes, .. } => Some(*data_bytes),
+            _ => None,
         }
     }
 
@@ -218,8 +239,20 @@ impl CommandError {
     }
 }
 
+fn restore_fault(error: &BackupRestoreError) -> Fault {
+    match error {
+        BackupRestoreError::TooLarge { .. } => Fault::TooLarge,
+        BackupRestoreError::State(error) if error.is_lack_of_space() => Fault::TooLarge,
+        BackupRestoreError::Member(RecoverError::Wal(error)) if error.is_storage_full() => {
+            Fault::TooLarge
+        }
+        _ => Fault::Other,
+    }
+}
+
 pub(crate) fn archive_fault(error: &ArchiveError) -> Fault {
     match error.cause() {
+        ArchiveError::Restore(error) => restore_fault(error),
         ArchiveError::Location(error) => location_fault(error),
         ArchiveError::Encryption(_) | ArchiveError::Key { .. } => Fault::WrongKey,
         _ => Fault::Other,
@@ -232,6 +265,10 @@ pub(crate) fn location_fault(error: &LocationError) -> Fault {
         LocationError::Refused {
             refusal: StoreRefusal::Denied | StoreRefusal::Offline, ..
         } => Fault::Denied,
+        LocationError::FullScratch { .. } => Fault::FullScratch,
+        LocationError::File { action: "decrypt", error, .. } if is_storage_full(error) => {
+            Fault::FullScratch
+        }
         LocationError::File { path, error, .. } => {
             let is_scratch = *path == LocalFile::scratch_directory();
             match error.kind() {

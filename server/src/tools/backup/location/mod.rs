@@ -85,6 +85,10 @@ pub enum LocationError {
     Outage { action: &'static str, url: String, reason: String },
     #[error("cannot {action} {url}: {reason}")]
     Refused { action: &'static str, url: String, reason: String, refusal: StoreRefusal },
+    #[error(
+        "cannot {action} {url}: {reason}; free space in TMPDIR, or name another directory in it"
+    )]
+    FullScratch { action: &'static str, url: String, reason: String },
     #[error("{0} exists already; snapshots are never overwritten, so give another name")]
     Exists(String),
     #[error("{typed} is neither a URL nor clearly a local path; write {url} or ./{typed}")]

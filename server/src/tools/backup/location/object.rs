@@ -400,6 +400,10 @@ impl Object {
             None if find_cause::<NoProgress>(cause).is_some() => {
                 LocationError::Outage { action, url, reason }
             }
+            // Only a download writes to a local file.
+            None if find_cause(cause).is_some_and(crate::storage::fs::is_storage_full) => {
+                LocationError::FullScratch { action, url, reason }
+            }
             None => LocationError::Object { action, url, reason },
         }
     }

@@ -233,13 +233,14 @@ impl RestoreAttempt {
         };
         assert_eq!(setup.data_dir, job.data_dir, "the lock and the record belong to this member");
         // Compression changes nothing in the member's contents, so an earlier attempt may have had another setting.
-        // The same holds for the consent to lost users.
+        // The same holds for the consent to lost users, and for the limit of the data.
         let RestoreOptions {
             bump_revision,
             min_revision,
             refuses_auth,
             compression: _,
             accepts_lost_users: _,
+            data_bytes_max: _,
         } = options;
         let task = Task {
             source,
