@@ -76,6 +76,8 @@ pub(crate) fn leading<'a>(members: &'a Members, observed: &Observed) -> Option<&
 pub(crate) struct MemberReply {
     pub(crate) status: StatusResponse,
     pub(crate) is_compressed: bool,
+    /// The bytes that no compaction can free. Members before release 0.9 do not report them.
+    pub(crate) live_bytes: Option<u64>,
     /// Whether the member's release reads its quota from a file. The same release began to report the live bytes.
     pub(crate) reads_quota_file: bool,
 }
@@ -132,7 +134,9 @@ impl MemberClient {
         let reply = reply.map_err(|_| Status::deadline_exceeded("no response"))??;
         let is_compressed = reply.metadata().contains_key(member_metadata::COMPRESSED);
         let reads_quota_file = reply.metadata().contains_key(member_metadata::LIVE_BYTES);
-        Ok(MemberReply { status: reply.into_inner(), is_compressed, reads_quota_file })
+        let live_bytes =
+            member_metadata::read_number(reply.metadata(), member_metadata::LIVE_BYTES);
+        Ok(MemberReply { status: reply.into_inner(), live_bytes, is_compressed, reads_quota_file })
     }
 
     /// # Errors

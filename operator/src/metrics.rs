@@ -61,6 +61,12 @@ pub(crate) static NEWER_BACKUP: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     register_int_gauge_vec!("quorate_cluster_newer_backup", help, labels)
         .expect("the name is unique")
 });
+pub(crate) static STORAGE_LIMITED: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    let help = "Whether the volumes of the cluster should grow, but do not";
+    let labels = &["namespace", "cluster"];
+    register_int_gauge_vec!("quorate_cluster_storage_limited", help, labels)
+        .expect("the name is unique")
+});
 pub(crate) static RECOVERABLE: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     let help = "Whether bootstrap.fromNewest would bring back the newest state of the cluster";
     let labels = &["namespace", "cluster"];
@@ -161,7 +167,7 @@ impl ScheduleGauges {
     }
 }
 
-fn cluster_gauges() -> [&'static IntGaugeVec; 8] {
+fn cluster_gauges() -> [&'static IntGaugeVec; 9] {
     [
         &READY_MEMBERS,
         &WANTED_MEMBERS,
@@ -169,6 +175,7 @@ fn cluster_gauges() -> [&'static IntGaugeVec; 8] {
         &OPEN,
         &CERTIFICATE_EXPIRY,
         &NEWER_BACKUP,
+        &STORAGE_LIMITED,
         &RECOVERABLE,
         &UNENFORCED_USERS,
     ]

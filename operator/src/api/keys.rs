@@ -128,6 +128,7 @@ pub(crate) const QUOTA_BY_FLAG: &str = "quorate.io/quota-by-flag";
 /// On a PVC: the member that stored its data there.
 pub const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
 /// On a PVC: the bytes to which the operator has last set its request. The operator lowers no other request.
+/// On the pod of a restore Job: the size of the PVC that it fills.
 pub(crate) const REQUESTED_BYTES: &str = "quorate.io/requested-bytes";
 /// On a PVC: the image tag with which its member last answered.
 pub const TAG_ANNOTATION: &str = "quorate.io/image-tag";

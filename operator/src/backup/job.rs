@@ -314,7 +314,9 @@ pub(crate) fn restoring(
     args: Vec<String>,
     volume: &str,
 ) -> JobSpec {
-    let claim_mib = settings::mib(&cluster.spec.storage.size);
+    // A PVC that may grow counts with its largest size, because the operator replaces it if a download fills it.
+    let storage = &cluster.spec.storage;
+    let claim_mib = settings::mib(storage.max_size.as_ref().unwrap_or(&storage.size));
     let quota_mib = settings::quota_mib(cluster);
     let copies = store.staged_copies();
     let (downloads, is_ample) = (copies > 0, claim_mib >= (2 + copies) * quota_mib);

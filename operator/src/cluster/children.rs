@@ -124,6 +124,12 @@ pub(crate) fn capacity_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
     bytes(claim.status.as_ref()?.capacity.as_ref()?.get("storage")?)
 }
 
+/// Returns the size of a bound PVC. A user can revert a request that no volume has met, and a volume may be larger than
+/// its request, so this is the lesser of the two.
+pub(crate) fn granted_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
+    requested_bytes(claim).min(capacity_bytes(claim))
+}
+
 pub(crate) fn class_of(claim: &PersistentVolumeClaim) -> Option<&String> {
     claim.spec.as_ref()?.storage_class_name.as_ref()
 }
@@ -317,6 +323,7 @@ impl Children {
     pub(crate) fn limits(&self, uid: &str) -> Limits {
         Limits {
             claims_bytes_max: self.claims_bytes_max(uid),
+            claims_bytes_min: self.claims.iter().filter_map(granted_bytes).min().unwrap_or(0),
             version: evidence::cluster_version(self.observed_claims(uid).values()),
             quota: QuotaFacts::of(self, uid),
         }
@@ -340,11 +347,7 @@ impl Children {
         let is_own = |claim: &&PersistentVolumeClaim| {
             claim.labels().get(CLUSTER_UID_LABEL).is_none_or(|made_by| made_by == uid)
         };
-        let size = |claim: &PersistentVolumeClaim| {
-            // A user can revert a request that no volume has met. A volume may also be larger than requested.
-            requested_bytes(claim).min(capacity_bytes(claim))
-        };
-        let granted = self.claims.iter().filter(is_own).filter_map(size).max();
+        let granted = self.claims.iter().filter(is_own).filter_map(granted_bytes).max();
         granted.min(self.claim_template().and_then(requested_bytes)).unwrap_or(0)
     }
 

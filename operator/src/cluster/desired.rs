@@ -35,7 +35,12 @@ pub(crate) struct Cluster {
     pub(crate) quota_bytes: u64,
     /// The quota that the hash of the template covers. See [`delivery`](super::backend_quota::delivery).
     pub(crate) hashed_quota: String,
+    /// The size that the members' PVCs have or get, see [`sizing`](super::sizing). It is 0 if the spec's sizes are invalid.
     pub(crate) storage_bytes: u64,
+    /// The largest size that the spec allows: `storage.maxSize`, or else `storage.size`.
+    pub(crate) storage_bytes_max: u64,
+    /// The size of the PVC that a restore fills.
+    pub(crate) restore_bytes: u64,
     pub(crate) desired: DesiredMembers,
     /// The UID of the deleted cluster whose PVCs this cluster adopts.
     pub(crate) adopts: Option<String>,

@@ -6,6 +6,7 @@
 //! reads, so no step relies on the monitor's observations.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -53,6 +54,8 @@ pub(crate) struct Idle {
     pub(crate) supplied_secrets: Versions,
     /// The Secret with the key with which a Job has checked `bootstrap.fromNewest`.
     pub(crate) forecast_key: SecretVersions,
+    /// The live data at which the PVCs keep their size. It can replace history without any change of the store's size.
+    pub(crate) calm_live_bytes: Range<u64>,
 }
 
 /// Polls one Secret after the other, and returns once one has changed.
@@ -140,16 +143,22 @@ impl Idle {
 
     async fn are_members_unchanged(&self) -> Option<bool> {
         let (mut applied, mut last) = (Vec::new(), None::<&MemberClient>);
+        let mut live_bytes_max = None;
         for (ordinal, before) in &self.statuses {
             let client = last.insert(self.clients.get(ordinal)?.as_ref().ok()?);
-            let MemberReply { status, is_compressed, .. } = client.status_reply().await.ok()?;
+            let MemberReply { status, is_compressed, live_bytes, .. } =
+                client.status_reply().await.ok()?;
             applied.push(status.raft_applied_index);
+            live_bytes_max = live_bytes_max.max(live_bytes);
             let rating = client.clone().slow_disk().await;
             let has_same_disk = rating.as_ref() == self.slow_disks.get(ordinal)
                 && is_compressed == self.compressed.contains(ordinal);
             if !is_similar(before, &status) || !has_same_disk {
                 return Some(false);
             }
+        }
+        if live_bytes_max.is_some_and(|bytes| !self.calm_live_bytes.contains(&bytes)) {
+            return Some(false);
         }
         // A hibernated cluster has no members to ask.
         let Some(client) = last else { return Some(true) };

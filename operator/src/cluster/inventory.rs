@@ -14,6 +14,7 @@
 use std::fmt;
 
 use super::observed::{Id, Ordinal};
+use super::sizing::restore::Shortage;
 use crate::api::v1alpha1::RestoreStatus;
 use crate::values::hash;
 
@@ -225,11 +226,13 @@ pub struct Job {
     pub message: Option<String>,
     /// Whether the Job has reported that auth is on in the data that it has restored.
     pub has_auth: bool,
+    /// Set if the Job has found the backup of the present request too large for its staged PVC.
+    pub(crate) shortage: Option<Shortage>,
 }
 
 impl Job {
     pub fn running(uid: String, volume: String) -> Self {
-        Self { uid, volume, has_succeeded: None, message: None, has_auth: false }
+        Self { uid, volume, has_succeeded: None, message: None, has_auth: false, shortage: None }
     }
 }
 

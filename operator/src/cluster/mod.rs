@@ -14,6 +14,7 @@
 //!
 //! `state` has the values that pass between the phases, and `manifests` builds the objects that they write. The
 //! operator stops reconciling a settled cluster, and only monitors it in `idle`. `quotas` is a separate reconcile.
+//! `sizing` chooses the size of the PVCs.
 //!
 //! The header of `api/v1alpha1/mod.rs` says how to add a field to the spec. A new reason to wait is a variant of
 //! `decide::wait::Wait`.
@@ -35,6 +36,7 @@ pub(crate) mod quotas;
 pub mod replies;
 mod requeue;
 pub mod secure;
+pub(crate) mod sizing;
 mod state;
 pub mod status;
 mod switches;

@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
+use k8s_openapi::jiff::Timestamp;
+
 use super::apply::backend_quota::keeps_file;
 use super::apply::forecast::rules::Forecast;
 use super::decide::Choice;
 use super::decide::step::Plan;
 use super::idle::{self, Idle};
 use super::secure::Security;
+use super::sizing::report::{LiveData, Volumes};
 use super::state::{Observation, Subject};
 use crate::api::reasons;
 use crate::api::v1alpha1::ClusterStatus;
@@ -57,27 +60,39 @@ impl Requeue<'_> {
         if security.is_busy || security.must_sync_again || is_due_soon {
             return Next::Poll(pause.min(WHILE_WAITING));
         }
-        let idle =
-            self.is_settled().then(|| security.into_idle(&self.subject.cluster, clients, seen));
-        match (idle.flatten(), self.forecast.pause) {
+        let Subject { children, cluster, .. } = self.subject;
+        let live = LiveData::of(&seen);
+        let volumes =
+            Volumes { cluster, children, live, status: self.status, now: Timestamp::now() };
+        let calm_live_bytes = volumes.calm_live_bytes();
+        let due = self.forecast.pause.into_iter().chain(volumes.pause()).min();
+        let idle = self.is_settled().then(|| security.into_idle(cluster, clients, seen));
+        match (idle.flatten(), due) {
             (None, _) => Next::Poll(pause),
             (Some(_), Some(due)) if due < IDLE_TIME_MIN => Next::Poll(due.min(idle::POLL)),
             (Some(idle), due) => {
                 // The monitor needs the auth revision, which only a reconcile with fresh reads has, because only it
                 // compares users.
                 pass.end_if_cached().await;
-                let Subject { children, cluster, .. } = self.subject;
                 let quota_map = keeps_file(cluster, children).then(|| cluster.backend_quota_name());
-                Idle { quota_map, forecast_key: self.forecast.key_version.clone(), ..idle }
-                    .start(pass.server(), due)
+                Idle {
+                    quota_map,
+                    forecast_key: self.forecast.key_version.clone(),
+                    calm_live_bytes,
+                    ..idle
+                }
+                .start(pass.server(), due)
             }
         }
     }
 
     fn without_step(&self) -> Next {
-        let has_new_id =
-            self.status.cluster_id != self.subject.object.status_or_default().cluster_id;
+        let old = self.subject.object.status_or_default();
+        let has_new_id = self.status.cluster_id != old.cluster_id;
+        let grown_to = |status: &ClusterStatus| status.storage.as_ref()?.grown_to.clone();
         match self.choice.plan {
+            // The next reconcile requests the recorded size.
+            _ if grown_to(self.status) != grown_to(&old) => Next::Step(AFTER_STEP),
             Plan::Settled => Next::Poll(WHILE_SETTLED),
             // The next reconcile can act on the recorded cluster ID.
             _ if has_new_id => Next::Step(AFTER_STEP),

@@ -17,6 +17,7 @@ use super::desired::Cluster;
 use super::inventory::Replacement;
 use super::observed::{Observed, Ordinal};
 use super::replies::Replies;
+use super::sizing::restore::Shortage;
 use super::topology::Nodes;
 use super::volume_failure::VolumeFailure;
 use crate::api::v1alpha1::{
@@ -44,6 +45,8 @@ pub(crate) struct Observation {
     pub(crate) compressed: BTreeSet<Ordinal>,
     /// The responding members whose release does not read the file with the quota.
     pub(crate) without_quota_file: BTreeSet<Ordinal>,
+    /// The bytes that no compaction can free, for the responding members that report them.
+    pub(crate) live_bytes: BTreeMap<Ordinal, u64>,
     /// Set if the member list comes from a disk that was rolled back.
     pub(crate) rollback: Option<Rollback>,
     /// The PVCs that are known to be rolled back, from this observation or an earlier one.
@@ -101,6 +104,8 @@ pub(crate) struct Start {
     /// Whether a user has replaced or accepted the data with which the cluster began.
     pub(crate) is_data_settled: bool,
     pub(crate) lost: Option<LostRestore>,
+    /// Set if the Job has found its backup too large for the PVC.
+    pub(crate) shortage: Option<Shortage>,
     /// The Job, if its command has failed too often. A restore under the same name has a Job of the same name, and also
     /// sets this field.
     pub(crate) exhausted_job: Option<Job>,
@@ -131,6 +136,8 @@ pub(crate) struct Applied {
     pub(crate) failures: Vec<String>,
     /// A refusal that leaves the cluster as healthy as before, so it only extends the message of `Ready`.
     pub(crate) hint: Option<String>,
+    /// The reason why the API server has refused to expand a PVC.
+    pub(crate) refused_expansion: Option<String>,
     /// Whether the StatefulSet has an outdated template for PVCs, and the API server would accept its successor.
     pub(crate) is_set_outdated: bool,
     pub(crate) forecast: Forecast,

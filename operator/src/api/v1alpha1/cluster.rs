@@ -166,6 +166,10 @@ pub(crate) fn three() -> i32 {
 pub struct Storage {
     /// Size of each member's PVC. It may grow, never shrink. The quota follows it, unless `config.quotaBytes` is set.
     pub size: Quantity,
+    /// Lets the PVCs grow up to this size, and makes `size` a minimum. They double whenever the live data has reached
+    /// half of their quota. Needs version 0.9 in `image`, and a StorageClass that expands volumes. Default: no growth.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_size: Option<Quantity>,
     /// StorageClass of the PVCs. Default: the default class of the Kubernetes cluster. A change applies to new PVCs only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub storage_class_name: Option<String>,

@@ -53,10 +53,13 @@ pub struct ClusterStatus {
     /// The state of the cluster's backups in one word: `None`, `Unscheduled`, `Suspended`, `Failing`, `NoneYet` or `Scheduled`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) backups: Option<String>,
+    /// The size of the members' PVCs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) storage: Option<StorageStatus>,
     /// The state of TLS and auth.
     pub(crate) security: SecurityStatus,
     /// `Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`,
-    /// `OutOfMemory`, `SlowDisk`, `SmallStorage`, `Stalled` and `TemplateEdited` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone.
+    /// `OutOfMemory`, `SlowDisk`, `SmallStorage`, `Stalled`, `StorageLimited` and `TemplateEdited` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone.
     /// `bootstrap.fromNewest` adds `Recoverable`. A new cluster is `Withheld` while its backups may have newer data.
     pub(crate) conditions: Vec<Condition>,
     /// The requests in the cluster's annotations. A script can wait for its request to appear in `completed`.
@@ -121,6 +124,22 @@ pub struct MemberStatus {
     /// The node that runs the pod.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct StorageStatus {
+    /// The size that the operator requests for each PVC. It exceeds `storage.size` after a growth.
+    pub(crate) size: Quantity,
+    /// The size that the live data has last called for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) grown_to: Option<Quantity>,
+    /// The size of the PVC that a running restore fills, if its backup did not fit `size`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) restore_size: Option<Quantity>,
+    /// The time since which a volume has been smaller than `size`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) expanding_since: Option<Time>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]

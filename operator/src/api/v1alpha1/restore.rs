@@ -106,7 +106,7 @@ pub struct RestoreStatus {
     pub phase: Phase,
     /// The current work, or the cause of a failure.
     pub message: String,
-    /// The time at which the request fails, if the backup that it names is still missing or incomplete.
+    /// The time at which the request fails, if the backup that it names is still missing, incomplete or too large.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deadline: Option<Time>,
 }

@@ -21,7 +21,7 @@ mod partitions;
 pub(super) mod recreate;
 mod relabel;
 mod search;
-mod sizes;
+pub(super) mod sizes;
 pub(super) mod slow_disks;
 
 use kube::Client;
@@ -47,19 +47,22 @@ pub(crate) async fn apply(
         failures.extend(search::keep(client, subject, &seen.start.searches).await);
         let unresized = sizes::resize(client, cluster, children, &mut failures).await;
         let job_error = || pods::pod_error("jobs.", cluster.spec.jobs.as_ref()?);
-        let hint = unresized.or_else(job_error).or(unlabelled.refusal);
-        (failures, hint.or_else(|| cluster.spec.common_metadata.hint("commonMetadata")))
+        let hint = unresized.first.or_else(job_error).or(unlabelled.refusal);
+        let hint = hint.or_else(|| cluster.spec.common_metadata.hint("commonMetadata"));
+        (failures, hint, unresized.expansion)
     });
     let of_backups = async {
         let schedules = forecast::read_schedules(client, cluster).await;
         (forecast::keep(client, object, cluster, &schedules).await, schedules.ok())
     };
-    let ((failures, hint), (forecast, schedules)) = tokio::join!(of_members, of_backups);
+    let ((failures, hint, refused_expansion), (forecast, schedules)) =
+        tokio::join!(of_members, of_backups);
     let is_due = recreate::is_due(client, cluster, children, &seen.observed).await;
     Applied {
         failures,
         is_set_outdated: is_due == Ok(true),
         hint: is_due.err().or(hint),
+        refused_expansion,
         forecast,
         schedules,
     }

@@ -1,4 +1,4 @@
-//! Brings the requests of the PVCs to `storage.size`.
+//! Brings the requests of the PVCs to the size that [`sizing`](crate::cluster::sizing) has chosen.
 //!
 //! A volume never shrinks, but Kubernetes lets a request come down again while no volume has met it. That corrects a
 //! size that was mistyped. An autoresizer raises requests too, and needs its space. So the operator notes each request
@@ -10,20 +10,20 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 
 use crate::api::keys::{CLUSTER_UID_LABEL, MEMBER_ANNOTATION, REQUESTED_BYTES};
-use crate::cluster::children::{Children, capacity_bytes, requested_bytes};
+use crate::cluster::children::{Children, capacity_bytes, is_unbound, requested_bytes};
 use crate::cluster::decide::replacement::new_claim_remedy;
 use crate::cluster::desired::Cluster;
 use crate::objects::reason;
-use crate::values::quantity;
+use crate::values::{bytes, quantity};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Change {
+pub(crate) enum Change {
     Raise,
     Lower { from_bytes: u64 },
 }
 
 impl Change {
-    fn of(cluster: &Cluster, claim: &PersistentVolumeClaim) -> Option<Self> {
+    pub(crate) fn of(cluster: &Cluster, claim: &PersistentVolumeClaim) -> Option<Self> {
         if claim.labels().get(CLUSTER_UID_LABEL) != Some(&cluster.uid) {
             return None;
         }
@@ -45,6 +45,9 @@ impl Change {
         reason: &str,
     ) -> String {
         let problem = match self {
+            Self::Raise if bytes(&cluster.spec.storage.size) < Some(cluster.storage_bytes) => {
+                format!("was not expanded to {}", cluster.size_text(cluster.storage_bytes).0)
+            }
             Self::Raise => "is below storage.size and was not expanded".to_owned(),
             Self::Lower { from_bytes } => {
                 format!("still requests {}, which Kubernetes did not lower", quantity(from_bytes))
@@ -66,37 +69,47 @@ impl Change {
     }
 }
 
-/// Changes the requests that differ from `storage.size`.
-///
-/// If the API server refuses a change, the cluster is as healthy as before, so the function returns the refusal as a
-/// hint. Other errors go into `failures`.
+/// The changes that the API server has refused, in words. The cluster is as healthy as before.
+#[derive(Default)]
+pub(super) struct Refusals {
+    pub(super) first: Option<String>,
+    /// The first refusal to expand a volume. A PVC that still waits for its volume accepts no change, but needs none yet.
+    pub(super) expansion: Option<String>,
+}
+
+/// Changes the requests that differ from the chosen size. Errors other than refusals go into `failures`.
 pub(super) async fn resize(
     client: &Client,
     cluster: &Cluster,
     children: &Children,
     failures: &mut Vec<String>,
-) -> Option<String> {
+) -> Refusals {
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &cluster.namespace);
-    let mut refusal = None;
+    let mut refusals = Refusals::default();
     for claim in &children.claims {
         let Some(change) = Change::of(cluster, claim) else { continue };
         // An autoresizer may have raised the request since it was read, so the patch applies only to that version.
         let annotations = json!({REQUESTED_BYTES: cluster.storage_bytes.to_string()});
         let metadata =
             json!({"resourceVersion": claim.resource_version(), "annotations": annotations});
-        let spec = json!({"resources": {"requests": {"storage": cluster.spec.storage.size}}});
+        let size = cluster.size_text(cluster.storage_bytes);
+        let spec = json!({"resources": {"requests": {"storage": size}}});
         let patch = Patch::Merge(json!({"metadata": metadata, "spec": spec}));
         match claims.patch(&claim.name_any(), &PatchParams::default(), &patch).await {
             Ok(_) => {}
             // The change of the PVC starts another reconcile.
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             Err(kube::Error::Api(status)) if [403, 422].contains(&status.code) => {
-                refusal.get_or_insert(change.refusal(cluster, children, claim, &status.message));
+                let refusal = change.refusal(cluster, children, claim, &status.message);
+                if change == Change::Raise && !is_unbound(claim) {
+                    refusals.expansion.get_or_insert_with(|| refusal.clone());
+                }
+                refusals.first.get_or_insert(refusal);
             }
             Err(error) => failures.push(format!("PVC {}: {}", claim.name_any(), reason(&error))),
         }
     }
-    refusal
+    refusals
 }
 
 #[cfg(test)]

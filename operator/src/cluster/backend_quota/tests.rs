@@ -125,7 +125,7 @@ impl World {
     fn grow(&mut self, size: &str) {
         self.object.spec.storage.size.0 = size.to_owned();
         (0..self.children.claims.len()).for_each(|at| self.resize(at, size, size));
-        let claim = manifests::claim(&self.cluster(), "data");
+        let claim = manifests::claim(&self.cluster(), "data", self.cluster().storage_bytes);
         if let Some(set) = &mut self.children.set {
             set.spec.volume_claim_templates = Some(vec![claim]);
         }
@@ -285,7 +285,8 @@ fn replacing_the_only_small_volume_raises_nothing() {
 #[test]
 fn mistyped_size_is_forgotten_while_no_volume_exists() {
     let mut world = World::new("0.9.0", "20Ti");
-    world.children.claims.push(manifests::claim(&world.cluster(), "data-demo-0"));
+    let cluster = world.cluster();
+    world.children.claims.push(manifests::claim(&cluster, "data-demo-0", cluster.storage_bytes));
     assert_eq!(record(&world.cluster(), &world.children, &Observation::default()), None);
     world.object.spec.storage.size.0 = "20Gi".to_owned();
     assert_eq!(world.cluster().quota_bytes, 4 * GIB);

@@ -34,6 +34,7 @@ use crate::cluster::inventory::{
     Inventory, Job, LastEntry, Origin, Replacement, Request, Role, Source, Volume,
 };
 use crate::cluster::observed::{Id, Observed, Ordinal, Pod, quorum};
+use crate::cluster::sizing::restore::Remedy;
 
 const EARLIER_ATTEMPT: &str = "the PVC and the Job of an earlier attempt are deleted";
 /// The assumed highest revision if no member has reported one. It is this high because the cluster may itself come from
@@ -44,6 +45,7 @@ const UNKNOWN_REVISION: i64 = 2_000_000_000;
 const START_S_MAX: i64 = 120;
 /// A request may name a backup that is still being saved. But a mistyped name may match another backup days later, and
 /// the restore would then replace all data by surprise. So a request waits only this long for its backup.
+/// The same holds for a backup that is too large, because a user may raise the size days later for another reason.
 const BACKUP_WAIT_MAX: SignedDuration = SignedDuration::from_hours(1);
 
 /// The next action of a restore.
@@ -87,13 +89,19 @@ impl<'a> Rules<'a> {
         (next, request.map(status))
     }
 
-    /// Returns the time at which the request fails, if it is waiting for its backup.
+    /// Returns the time at which the request fails, if it is waiting for its backup, or for a larger size in the spec.
     fn deadline(&self) -> Option<Timestamp> {
         let request = self.state.request.as_ref()?;
-        let is_missing = matches!(request.source, Source::Missing(_));
+        let is_waiting = matches!(request.source, Source::Missing(_))
+            || matches!(self.remedy(), Some(Remedy::Wait(_)));
         // Kubernetes stores whole seconds.
         let first = Timestamp::from_second(self.now.as_second() + BACKUP_WAIT_MAX.as_secs()).ok();
-        self.reported_deadline(request).or(first).filter(|_| is_missing)
+        self.reported_deadline(request).or(first).filter(|_| is_waiting)
+    }
+
+    /// Returns the remedy for a backup that did not fit the staged PVC.
+    fn remedy(&self) -> Option<Remedy> {
+        Some(self.state.job.as_ref()?.shortage?.remedy(self.cluster))
     }
 
     fn reported_deadline(&self, request: &Request) -> Option<Timestamp> {
@@ -140,6 +148,9 @@ impl<'a> Rules<'a> {
             (Some(failed), _) => (Next::Members, Phase::Failed, failed.message.clone()),
             (None, Source::Invalid(reason)) => failure(reason),
             (None, _) if has_failed => failure("this request has failed before"),
+            (None, _) if is_late && self.remedy().is_some() => {
+                failure("the request has waited an hour for a size that its backup fits")
+            }
             (None, _) if is_late => failure("the request has waited an hour for its backup"),
             (None, _) => self.prepare(request),
         }
@@ -213,7 +224,7 @@ impl<'a> Rules<'a> {
         working(Next::Prepare(Box::new(job.map_or(start, delete_job))), "the restore Job starts")
     }
 
-    /// Describes a request whose backup is missing.
+    /// Describes a request whose backup is missing or too large.
     fn waiting(&self, reason: &str) -> String {
         let Cluster { name, namespace, .. } = self.cluster;
         let end = self.deadline().map(|time| format!("; the request fails at {time}"));
@@ -269,6 +280,9 @@ impl<'a> Rules<'a> {
     }
 
     fn finish(&self, job: &Job, staged: &Volume) -> Verdict {
+        if let Some(remedy) = self.remedy() {
+            return self.enlarge(staged, remedy);
+        }
         match job.has_succeeded {
             None => running(job, &format!("a Job restores the data to {}", staged.name)),
             Some(false) => failure(job.message.as_deref().unwrap_or("the Job has failed")),
@@ -279,6 +293,18 @@ impl<'a> Rules<'a> {
                 (Next::Do(Step::Switch(Box::new(commit))), Phase::Restoring, message)
             }),
         }
+    }
+
+    /// Replaces a staged PVC that was too small. The PVC goes before its Job, because only the Job shows why it must go.
+    fn enlarge(&self, staged: &Volume, remedy: Remedy) -> Verdict {
+        let next = match remedy {
+            Remedy::Wait(advice) => return (Next::Members, Phase::Pending, self.waiting(&advice)),
+            Remedy::Record { .. } => Next::Members,
+            Remedy::Retry => {
+                Next::Prepare(Box::new(RestoreStep::Discard { volume: staged.clone() }))
+            }
+        };
+        (next, Phase::Restoring, format!("the backup needs a larger PVC than {}", staged.name))
     }
 
     // --- The way back ----------------------------------------------------------------------------------------------
@@ -491,6 +517,8 @@ mod tests {
     use crate::cluster::manifests::tests::object;
     use crate::cluster::observed::{Claim, Disk, Set};
     use crate::cluster::prepare::validate::{Limits, validate};
+    use crate::cluster::sizing::restore::Shortage;
+    use crate::cluster::sizing::tests::growing;
     use crate::values::hash;
 
     const ID: Option<Id> = Some(Id(0xa));
@@ -600,6 +628,35 @@ mod tests {
         at(10_000, "while the operator is down", &missing);
         let late = at(90_000, "while the operator is down", &Source::Backup);
         assert_eq!(late, (Phase::Failed, None, true));
+    }
+
+    #[test]
+    fn large_backup_gets_a_new_claim_or_waits_an_hour_for_the_spec() {
+        let (observed, mut state) = filled(Role::Staged);
+        let shortage = Some(Shortage::Quota { data_bytes: 3 << 30 });
+        state.job = Some(Job { has_succeeded: Some(false), shortage, ..state.job.unwrap() });
+        let mut at = |second, size, max_size| {
+            let cluster = &validate(&growing(size, max_size), Limits::default());
+            let now = Timestamp::from_second(second).unwrap();
+            let rules =
+                Rules { cluster, observed: &observed, state: &state, has_certificates: true, now };
+            let (next, status) = rules.next();
+            state.reported.clone_from(&status);
+            let step = match next {
+                Next::Prepare(step) => Some(*step),
+                Next::Members => None,
+                Next::Do(_) | Next::Wait => panic!("the members must go on serving"),
+            };
+            (status.unwrap().phase, step)
+        };
+        assert_eq!(at(0, "1Gi", None), (Phase::Pending, None));
+        assert_eq!(at(10, "1Gi", Some("100Gi")), (Phase::Restoring, None));
+        let retry = at(20, "20Gi", None);
+        assert!(
+            matches!(retry.1, Some(RestoreStep::Discard { volume }) if volume.role == Role::Staged)
+        );
+        assert_eq!(at(30, "1Gi", None), (Phase::Pending, None));
+        assert_eq!(at(3630, "20Gi", None), (Phase::Failed, None));
     }
 
     #[test]

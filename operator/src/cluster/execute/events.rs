@@ -4,13 +4,15 @@ use kube::runtime::events::EventType;
 
 use super::executor::Executor;
 use crate::api::v1alpha1::{BootstrapPhase, ClusterStatus, Operation, Phase};
+use crate::cluster::sizing::report::STORAGE_LIMITED;
 use crate::cluster::status::NEWER_BACKUP;
 
 /// The conditions that get an Event when they become true, or get another reason.
-const ANNOUNCED: [(&str, EventType); 4] = [
+const ANNOUNCED: [(&str, EventType); 5] = [
     ("Ready", EventType::Normal),
     ("Degraded", EventType::Warning),
     ("SlowDisk", EventType::Warning),
+    (STORAGE_LIMITED, EventType::Warning),
     (NEWER_BACKUP, EventType::Warning),
 ];
 

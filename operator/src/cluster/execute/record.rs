@@ -12,6 +12,7 @@ use crate::cache::Pass;
 use crate::cluster::decide::STEP_TIME_MAX;
 use crate::cluster::desired::Cluster;
 use crate::cluster::idle::is_similar_status;
+use crate::cluster::sizing::report::STORAGE_LIMITED;
 use crate::cluster::state::Subject;
 use crate::cluster::status::{self, NEWER_BACKUP};
 use crate::metrics;
@@ -98,6 +99,7 @@ fn set_metrics(cluster: &Cluster, status: &ClusterStatus) {
     metrics::WANTED_MEMBERS.with_label_values(&labels).set(desired.into());
     metrics::AVAILABLE.with_label_values(&labels).set(status.is("Available").into());
     metrics::NEWER_BACKUP.with_label_values(&labels).set(status.is(NEWER_BACKUP).into());
+    metrics::STORAGE_LIMITED.with_label_values(&labels).set(status.is(STORAGE_LIMITED).into());
     match status.conditions.iter().find(|it| it.type_ == RECOVERABLE && it.status != "Unknown") {
         Some(_) => {
             metrics::RECOVERABLE.with_label_values(&labels).set(status.is(RECOVERABLE).into())

@@ -17,13 +17,16 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::executor::{Executor, StepError};
-use crate::api::keys::{CLUSTER_LABEL, RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE};
+use crate::api::keys::{
+    CLUSTER_LABEL, CLUSTER_UID_LABEL, RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE,
+};
 use crate::api::v1alpha1::{QuorateCluster, Snapshot, Store};
 use crate::backup::volume::join_archiver;
 use crate::cluster::apply::departures::Clients;
 use crate::cluster::apply::edits::rules::{intended, note_written};
 use crate::cluster::apply::objects::ask_to_move_clients;
 use crate::cluster::apply::recreate::recreate;
+use crate::cluster::children::granted_bytes;
 use crate::cluster::decide::step::Step;
 use crate::cluster::manifests::{self, jobs};
 use crate::cluster::observe::backups::{key_of, name_namesakes};
@@ -182,7 +185,8 @@ impl Executor<'_> {
     async fn start_restore(&self, snapshot: &Snapshot) -> Result<(), StepError> {
         let Snapshot { name, target } = snapshot;
         let from_newest = self.seen.start.newest.as_ref();
-        // Delete the earlier Job first. Otherwise a later reconcile could take its success as proof that a new PVC is
+        self.discard_small_claim().await?;
+        // Delete the earlier Job before a PVC is created. Otherwise a later reconcile could take its success as proof that a new PVC is
         // filled.
         self.delete_earlier_job().await?;
         self.check_unused(&self.cluster.claim_name(0)).await?;
@@ -212,6 +216,26 @@ impl Executor<'_> {
         }
         join_archiver(&self.context.client, &self.cluster.namespace, target, spec).await?;
         self.create::<Job>(json!(job)).await
+    }
+
+    /// Deletes the first PVC of a new cluster, if its Job has found it too small, and its successor will be larger.
+    ///
+    /// No data is lost: no member has run for this cluster, and a Job refuses a PVC on which any member has run before it
+    /// reads a backup. A PVC that a user has prepared stays.
+    async fn discard_small_claim(&self) -> Result<(), StepError> {
+        let name = self.cluster.claim_name(0);
+        let first = self.children.claims.iter().find(|claim| {
+            claim.name_any() == name
+                && claim.labels().get(CLUSTER_UID_LABEL) == Some(&self.cluster.uid)
+                && granted_bytes(claim) < Some(self.cluster.restore_bytes)
+        });
+        match first
+            .and_then(PersistentVolumeClaim::uid)
+            .filter(|_| self.seen.start.shortage.is_some())
+        {
+            Some(uid) => self.delete::<PersistentVolumeClaim>(&name, &uid, None).await,
+            None => Ok(()),
+        }
     }
 
     /// Creates the PVC that the Job fills, unless an earlier attempt did.

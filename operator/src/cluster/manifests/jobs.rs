@@ -117,6 +117,7 @@ pub(crate) fn filling_by(
     let mut spec = job::restoring(object, store, args, DATA);
     pods::mount_claim(job::pod_of(&mut spec), into.claim.clone(), pods::mount("data", DATA));
     job::set_variable(&mut spec, REPORT_VARIABLE, job::RESULT_FILE);
+    cluster.limit_restore(&mut spec);
     if let Some(compression) = compression_variable(&cluster.spec, cluster.switches) {
         let env = job::pod_of(&mut spec).containers[0].env.get_or_insert_default();
         env.retain(|variable| variable.name != compression.name);
@@ -158,6 +159,7 @@ pub(crate) fn returning(
 ) -> JobSpec {
     // With a PVC no larger than the quota, the Job requests its scratch space in `/tmp`.
     let mut object = object.clone();
+    object.spec.storage.max_size = None;
     let scratch = Quantity(format!("{}Mi", settings::former_data_mib(&object)));
     if bytes(&object.spec.storage.size) > bytes(&scratch) {
         object.spec.storage.size = scratch;

@@ -157,12 +157,12 @@ fn config_map(cluster: &Cluster, name: &str, file: (&str, &str)) -> ConfigMap {
     ConfigMap { metadata: cluster.metadata(name), data: Some(map(&[file])), ..Default::default() }
 }
 
-pub(crate) fn claim(cluster: &Cluster, name: &str) -> PersistentVolumeClaim {
+pub(crate) fn claim(cluster: &Cluster, name: &str, size_bytes: u64) -> PersistentVolumeClaim {
     // Omit `app.kubernetes.io/instance`. Argo CD finds its objects by that label, and deletes the ones that are not in
     // Git. A PVC may have no owner that would protect it.
     let labels = Some(map(&[(CLUSTER_LABEL, &cluster.name), (CLUSTER_UID_LABEL, &cluster.uid)]));
     let metadata = ObjectMeta { name: Some(name.to_owned()), labels, ..Default::default() };
-    let requests = Some([("storage".to_owned(), cluster.spec.storage.size.clone())].into());
+    let requests = Some([("storage".to_owned(), cluster.size_text(size_bytes))].into());
     let spec = PersistentVolumeClaimSpec {
         access_modes: Some(vec!["ReadWriteOnce".to_owned()]),
         resources: Some(VolumeResourceRequirements { requests, limits: None }),
@@ -174,7 +174,7 @@ pub(crate) fn claim(cluster: &Cluster, name: &str) -> PersistentVolumeClaim {
 
 /// Returns the PVC of the first member. The operator creates it before the pod if a backup is restored to it.
 pub(crate) fn first_claim(cluster: &Cluster) -> Value {
-    let mut claim = claim(cluster, &cluster.claim_name(0));
+    let mut claim = claim(cluster, &cluster.claim_name(0), cluster.restore_bytes);
     claim.metadata.namespace = Some(cluster.namespace.clone());
     json!(claim)
 }
@@ -192,7 +192,11 @@ pub(crate) fn stateful_set(cluster: &Cluster, replicas: u32, generation: Generat
         }),
         selector: cluster.selector(),
         template: template(cluster, generation),
-        volume_claim_templates: Some(vec![claim(cluster, &template_name(generation))]),
+        volume_claim_templates: Some(vec![claim(
+            cluster,
+            &template_name(generation),
+            cluster.storage_bytes,
+        )]),
         ..Default::default()
     };
     json!(StatefulSet { metadata: cluster.metadata(&cluster.name), spec, status: None })

@@ -48,8 +48,8 @@ pub(crate) fn successor(cluster: &Cluster, old: &StatefulSet) -> StatefulSet {
     let metadata = ObjectMeta { labels, annotations, ..cluster.metadata(&cluster.name) };
     let mut new = StatefulSet { metadata, spec: old.spec.clone(), status: None };
     let template = template_name(generation_of_set(old));
-    new.spec.volume_claim_templates =
-        Some(vec![cluster.spec.common_metadata.added_to(&manifests::claim(cluster, &template))]);
+    let claim = manifests::claim(cluster, &template, cluster.storage_bytes);
+    new.spec.volume_claim_templates = Some(vec![cluster.spec.common_metadata.added_to(&claim)]);
     new.annotations_mut().insert(PURPOSE.to_owned(), purpose(cluster));
     if has_other_class(cluster, old) {
         let class = json!(cluster.spec.storage.storage_class_name).to_string();

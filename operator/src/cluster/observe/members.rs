@@ -74,7 +74,8 @@ async fn status(client: Result<MemberClient, String>) -> Reply {
 fn note(seen: &mut Observation, ordinal: Ordinal, reply: Reply) {
     let Observation { replies, compressed, without_quota_file, .. } = seen;
     match reply {
-        Ok(MemberReply { status, is_compressed, reads_quota_file }) => {
+        Ok(MemberReply { status, is_compressed, reads_quota_file, live_bytes }) => {
+            seen.live_bytes.extend(live_bytes.map(|bytes| (ordinal, bytes)));
             replies.statuses.insert(ordinal, status);
             without_quota_file.extend((!reads_quota_file).then_some(ordinal));
             compressed.extend(is_compressed.then_some(ordinal));

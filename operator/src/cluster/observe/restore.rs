@@ -13,6 +13,7 @@ use crate::cluster::desired::Cluster;
 use crate::cluster::inventory::{Job, Replacement, Request, Role, Source};
 use crate::cluster::manifests::jobs;
 use crate::cluster::observed::{Id, Restore};
+use crate::cluster::sizing::restore::Shortage;
 use crate::cluster::state::{Observation, Start, Subject};
 use crate::job_state::End;
 use crate::objects::belongs_to;
@@ -90,7 +91,7 @@ async fn read_job(
     subject: &Subject,
     start: &mut Start,
 ) -> kube::Result<Option<Job>> {
-    let Subject { children, cluster, .. } = subject;
+    let Subject { object, children, cluster } = subject;
     let api: Api<KubeJob> = Api::namespaced(client.clone(), &cluster.namespace);
     let found = api.get_opt(&cluster.restore_name()).await?;
     let Some(job) = found.filter(|job| belongs_to(job, &cluster.uid)) else {
@@ -102,7 +103,9 @@ async fn read_job(
     let Some(volume) = volume.or_else(|| children.set.as_ref().map(|_| String::new())) else {
         return Ok(None);
     };
-    let Outcome { state, end, message, remark, success, .. } = Outcome::of(client, &job).await?;
+    let outcome = Outcome::of(client, &job).await?;
+    let shortage = Shortage::of(&job, &outcome);
+    let Outcome { state, end, message, remark, success, .. } = outcome;
     start.exhausted_job = state.is_exhausted.then(|| job.clone());
     let message = remark.or(message);
     let mut message = message.filter(|_| end.is_some() || success.is_none()).map(jobs::explained);
@@ -122,5 +125,10 @@ async fn read_job(
     }
     let has_succeeded = end.map(|end| end == End::Complete);
     let has_auth = has_succeeded == Some(true) && jobs::proves_auth(success.as_ref());
-    Ok(Some(Job { uid: job.uid().unwrap_or_default(), volume, has_succeeded, message, has_auth }))
+    let origin = staged.and_then(|staged| staged.origin.as_ref());
+    let is_requested =
+        origin.is_some_and(|origin| object.annotations().get(RESTORE) == Some(&origin.request));
+    let shortage = shortage.filter(|_| is_requested);
+    let uid = job.uid().unwrap_or_default();
+    Ok(Some(Job { uid, volume, has_succeeded, message, has_auth, shortage }))
 }

@@ -23,6 +23,7 @@ use crate::cluster::decide::gate::{Cause, Withheld};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::jobs;
 use crate::cluster::observed::{Observed, Restore};
+use crate::cluster::sizing::restore::{Remedy, Shortage};
 use crate::cluster::state::{Start, Subject};
 use crate::job_state::{End, end_of};
 use crate::objects::{Find as _, belongs_to};
@@ -158,7 +159,9 @@ async fn read_attempt(
     let choice = bootstrap::choice(object.annotations().get(START_FROM), &cluster.uid);
     let setting = setting(cluster, start.newest.as_ref(), choice);
     if let Some(job) = job {
-        let state = state_of(&job, Outcome::of(client, &job).await?);
+        let outcome = Outcome::of(client, &job).await?;
+        let shortage = Shortage::of(&job, &outcome);
+        let mut state = state_of(&job, outcome);
         let Some(target) = job.annotations().get(SEARCHED) else {
             let works = match state {
                 AttemptState::Running => !waits_with_old_settings(&job, cluster),
@@ -168,14 +171,23 @@ async fn read_attempt(
             start.bootstrap.setting = if works { Setting::Absent } else { setting };
             return Ok(!works);
         };
-        match &state {
-            AttemptState::Stuck(obstacle) => start.obstacle = Some(obstacle.clone()),
-            AttemptState::Succeeded(it) => start.has_auth = jobs::proves_auth(Some(it)),
+        start.shortage = shortage;
+        let remedy = shortage.map(|shortage| shortage.remedy(cluster));
+        match (&mut state, &remedy) {
+            (AttemptState::Stuck(obstacle), _) => start.obstacle = Some(obstacle.clone()),
+            (AttemptState::Succeeded(it), _) => start.has_auth = jobs::proves_auth(Some(&*it)),
+            (AttemptState::Failed(_, report), Some(Remedy::Wait(advice))) => {
+                report.message = Some(advice.clone());
+            }
+            (AttemptState::Failed(..), Some(Remedy::Record { .. })) => {
+                state = AttemptState::Running
+            }
             _ => {}
         }
         let desired = start.newest.as_ref().map(|it| jobs::resume_settings(cluster, it, choice));
         start.bootstrap.attempt = Some(Attempt {
-            is_outdated: job.annotations().get(TEMPLATE_LABEL) != desired.as_ref(),
+            is_outdated: job.annotations().get(TEMPLATE_LABEL) != desired.as_ref()
+                || remedy == Some(Remedy::Retry),
             is_chosen: jobs::obeys_choice(&job),
             started: job.creation_timestamp().map(|time| time.0),
             ..Attempt::new(target.clone(), state)
@@ -213,7 +225,9 @@ async fn read_from_backup(
     let job = job.filter(|job| !waits_with_old_settings(job, cluster));
     // A PVC without a Job may be left from an attempt that was interrupted before it created the Job.
     let Some(job) = job else { return usable_restore(client, cluster).await };
-    let Outcome { state, message, remark, success, .. } = Outcome::of(client, &job).await?;
+    let outcome = Outcome::of(client, &job).await?;
+    start.shortage = Shortage::of(&job, &outcome);
+    let Outcome { state, message, remark, success, .. } = outcome;
     start.exhausted_job = state.is_exhausted.then(|| job.clone());
     let key = cluster.spec.bootstrap.from_backup.as_ref().and_then(FromBackup::encryption);
     let is_corrected = cluster.restored_archive().is_some_and(|archive| {
@@ -221,6 +235,13 @@ async fn read_from_backup(
             archive.target.is_some() && backup::job::encryption_of(&job).as_ref() != key;
         has_other_key || job.annotations().get(TEMPLATE_LABEL) != Some(&cluster.restore_settings())
     });
+    match start.shortage.map(|shortage| shortage.remedy(cluster)) {
+        Some(Remedy::Record { .. }) => return Ok(Some(Restore::Running)),
+        // A corrected time or revision may have less data.
+        Some(Remedy::Wait(advice)) if !is_corrected => return Ok(Some(Restore::Failed(advice))),
+        Some(Remedy::Retry | Remedy::Wait(_)) => return usable_restore(client, cluster).await,
+        None => {}
+    }
     Ok(Some(match state.end_of_restore() {
         None => {
             start.obstacle = remark.or(message).filter(|_| success.is_none());
@@ -286,6 +307,8 @@ mod tests {
     use crate::cluster::decide::gate::WITHHELD;
     use crate::cluster::decide::members::plan;
     use crate::cluster::decide::step::{Plan, Step};
+    use crate::cluster::decide::wait::Wait;
+    use crate::cluster::manifests;
     use crate::cluster::observed::{Claim, Id};
     use crate::cluster::prepare::validate::{Limits, validate};
     use crate::cluster::state::{Applied, Observation};
@@ -456,6 +479,31 @@ mod tests {
         }
         waiting.spec.bootstrap = newest().spec.bootstrap;
         assert_eq!(reconcile(&client, &mut waiting, None).await, discard);
+    }
+
+    #[tokio::test]
+    async fn grown_backup_waits_until_the_spec_allows_its_size() {
+        let mut report = Report::failure(Fault::TooLarge, "error: too large");
+        report.findings.data_bytes = Some(3 << 30);
+        let archived = from_archive(json!({}));
+        for (client, mut object) in [
+            (resumed(&newest(), &report), newest()),
+            (restored(&archived, &report), archived.clone()),
+        ] {
+            assert!(matches!(reconcile(&client, &mut object, None).await, Plan::Wait(_)));
+            let ready = &object.status_or_default().conditions[0];
+            assert!(ready.message.contains("3Gi of data"), "{ready:?}");
+            assert!(ready.message.contains("raise storage.size"), "{ready:?}");
+
+            // The first reconcile only records the size.
+            object.spec.storage.max_size = serde_json::from_value(json!("100Gi")).unwrap();
+            assert_eq!(reconcile(&client, &mut object, None).await, Plan::Wait(Wait::Restoring));
+            let plan = reconcile(&client, &mut object, None).await;
+            assert!(matches!(plan, Plan::Do(Step::StartRestore { .. })), "{plan:?}");
+            let claim = manifests::first_claim(&validate(&object, Limits::default()));
+            assert_eq!(claim["spec"]["resources"]["requests"]["storage"], "32Gi");
+            assert!(!object.status_or_default().is("Stalled"));
+        }
     }
 
     #[tokio::test]

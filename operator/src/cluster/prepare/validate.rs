@@ -16,9 +16,10 @@ use crate::cluster::backend_quota::{self, QuotaFacts, delivery};
 use crate::cluster::desired::{Cluster, DesiredMembers, Ports};
 use crate::cluster::observed::Id;
 use crate::cluster::secure::settings;
+use crate::cluster::sizing::{self, Sizes};
 use crate::cluster::switches;
 use crate::pods::pod_error;
-use crate::values::{Version, bytes, duration, hash, quantity, refuse_version};
+use crate::values::{Version, duration, hash, refuse_version};
 
 /// The server refuses shorter election timeouts.
 const HEARTBEATS_PER_ELECTION_MIN: u32 = 5;
@@ -28,6 +29,8 @@ const HEARTBEATS_PER_ELECTION_MIN: u32 = 5;
 pub struct Limits {
     /// The size of the largest PVC.
     pub claims_bytes_max: u64,
+    /// The size that all bound PVCs have, whoever has requested it.
+    pub claims_bytes_min: u64,
     /// The lowest version that the members last ran, which is the version of the cluster.
     pub version: Option<Version>,
     pub(crate) quota: QuotaFacts,
@@ -37,18 +40,9 @@ pub struct Limits {
 pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
     let spec = &object.spec;
     let mut validation_errors = Vec::new();
-    let storage_bytes = bytes(&spec.storage.size).unwrap_or_else(|| {
-        validation_errors
-            .push(format!("storage.size {:?} is not a size like 8Gi", spec.storage.size.0));
-        0
-    });
-    if storage_bytes > 0 && storage_bytes < limits.claims_bytes_max {
-        validation_errors.push(format!(
-            "storage.size {} is less than the {} that the disks have; disks cannot shrink",
-            spec.storage.size.0,
-            quantity(limits.claims_bytes_max)
-        ));
-    }
+    let Sizes { storage_bytes, storage_bytes_max, restore_bytes } = sizing::choose(object, &limits)
+        .inspect_err(|error| validation_errors.push(error.clone()))
+        .unwrap_or_default();
     let tag = spec.pods.image.tag.as_deref().unwrap_or_default();
     validation_errors.extend(limits.version.and_then(|cluster| refuse_version(tag, cluster)));
     validation_errors.extend(settings::errors(
@@ -94,6 +88,8 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         quota_bytes,
         hashed_quota,
         storage_bytes,
+        storage_bytes_max,
+        restore_bytes,
         desired,
         adopts: annotation(ADOPT_CLAIMS),
         validation_errors,

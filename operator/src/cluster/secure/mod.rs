@@ -322,6 +322,7 @@ impl Security {
             own_secrets,
             supplied_secrets,
             forecast_key: Default::default(),
+            calm_live_bytes: 0..u64::MAX,
         })
     }
 }

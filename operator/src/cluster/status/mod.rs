@@ -12,6 +12,7 @@
 //! | `SlowDisk`, `Copied` | each member's rating of its disk; the member list | polls of the members |
 //! | `Colocated` | the node of each pod; a list of all nodes that is at most ten minutes old | the watch of pods |
 //! | `SmallStorage`, `OldStorageClass` | the capacity and the class of each PVC | the watch of PVCs |
+//! | `StorageLimited` | the PVCs, a refused request, each member's live data | the same; member polls; a timer |
 //! | `Hibernated`, `OutOfMemory` | the pods and their last exits | the watch of pods |
 //! | `Withheld` | the report of a search Job, or of the restore Job | polls every 2 s |
 //! | `TemplateEdited` | the StatefulSet's pod template | the watch of StatefulSets |
@@ -49,6 +50,7 @@ use super::decide::wait::Wait;
 use super::decide::{self, Choice, bootstrap};
 use super::desired::Cluster;
 use super::observed::Id;
+use super::sizing::report::{LiveData, RestoreNeed, STORAGE_LIMITED, Volumes};
 use super::state::{Observation, Start, Subject};
 use super::topology::MEMBERS_MIN;
 use crate::api::reasons;
@@ -68,12 +70,20 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
     let Observation { observed, start, replacement, .. } = seen;
     let old = &object.status_or_default();
     let generation = object.metadata.generation;
+    let volumes = Volumes {
+        cluster,
+        children: &subject.children,
+        live: LiveData::of(seen),
+        status: old,
+        now,
+    };
+    let limited = volumes.finding(applied.refused_expansion.as_deref());
     let situation = Situation {
         cluster,
         observed,
         plan: &choice.plan,
         failures: &applied.failures,
-        remarks: &remarks(inputs, old),
+        remarks: &remarks(inputs, old, limited.as_ref()),
         old,
         generation,
         operator,
@@ -106,6 +116,7 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
     let newer_backup = newer_backup(cluster, start, old).map(|found| (NEWER_BACKUP, found));
     for (type_, found) in newer_backup
         .into_iter()
+        .chain(limited.map(|found| (STORAGE_LIMITED, found)))
         .chain([("Secure", inputs.secure.clone()), ("RotatingCA", rotating)])
     {
         conditions.push(condition(&old.conditions, generation, type_, found, now));
@@ -127,6 +138,7 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
         requests: requests::next(inputs, old, &conditions),
         conditions,
         template: subject.children.edits.status.clone(),
+        storage: volumes.record(restore_need(inputs, old)),
         restore: choice.restore.clone(),
         bootstrap,
         backups: match &applied.schedules {
@@ -137,6 +149,20 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
         former_clusters: inventory.former_clusters().iter().map(Id::to_string).collect(),
         revision_bound: Some(replacement.highest_revision).filter(|bound| *bound > 0),
         ..health
+    }
+}
+
+/// Returns the facts that the size of a restore's PVC depends on, for a new cluster or a restore under the same name.
+fn restore_need(Inputs { seen, choice, .. }: &Inputs, old: &ClusterStatus) -> RestoreNeed {
+    if bootstrap::is_new(&seen.observed) {
+        return RestoreNeed { goes_on: true, shortage: seen.start.shortage };
+    }
+    let Some(restore) = choice.restore.as_ref().filter(|restore| !restore.phase.is_final()) else {
+        return RestoreNeed::default();
+    };
+    RestoreNeed {
+        goes_on: old.restore.as_ref().is_some_and(|before| before.request == restore.request),
+        shortage: seen.replacement.job.as_ref().and_then(|job| job.shortage),
     }
 }
 
@@ -170,11 +196,15 @@ fn described_start(inputs: &Inputs, bootstrap: Option<&mut BootstrapStatus>) -> 
     Plan::Wait(Wait::Bootstrapping { phase, message: lost.message.clone() })
 }
 
-fn remarks(Inputs { subject, seen, applied, now, .. }: &Inputs, old: &ClusterStatus) -> Remarks {
+fn remarks(
+    Inputs { subject, seen, applied, now, .. }: &Inputs,
+    old: &ClusterStatus,
+    limited: Option<&Finding>,
+) -> Remarks {
     let Subject { children, cluster, .. } = subject;
     Remarks {
         obstacle: seen.start.obstacle.clone().or_else(|| children.obstacle.clone()),
-        hint: applied.hint.clone(),
+        hint: applied.hint.clone().or_else(|| Some(limited?.message.clone())),
         out_of_memory: children.out_of_memory(),
         smallest_volume: children.smallest_volume(),
         reported_quota_bytes: backend_quota::reported_bytes(seen),

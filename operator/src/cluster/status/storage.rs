@@ -147,7 +147,8 @@ mod tests {
     fn children(bound: u32) -> Children {
         let (object, cluster) = with_class(Some("slow"));
         let claim = |ordinal| {
-            let mut claim = json!(claim(&cluster, &cluster.claim_name(ordinal)));
+            let mut claim =
+                json!(claim(&cluster, &cluster.claim_name(ordinal), cluster.storage_bytes));
             claim["metadata"]["uid"] = json!("claim");
             if ordinal < bound {
                 claim["metadata"]["annotations"] =

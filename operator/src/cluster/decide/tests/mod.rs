@@ -11,6 +11,7 @@ mod growth;
 mod known_failures;
 mod requests;
 mod restore;
+mod volumes;
 mod world;
 
 use std::fmt::Write as _;

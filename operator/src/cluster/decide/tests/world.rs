@@ -11,6 +11,7 @@ mod restore;
 mod steps;
 mod truth;
 mod view;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -28,6 +29,7 @@ use serde_json::json;
 pub(crate) use self::bootstrap::Problem;
 pub(crate) use self::cache::Cache;
 pub(crate) use self::growth::Limit;
+pub(crate) use self::volumes::Cloud;
 
 /// The parts of the cluster object that the model does not change.
 static CLUSTER: LazyLock<Cluster> = LazyLock::new(|| {
