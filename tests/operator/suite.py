@@ -24,6 +24,7 @@ It watches all namespaces whose names start with quorate-tests. Its probes need 
 
 The scenarios of the plugin need `kubectl-quorate` on the PATH, and `plugin_import` needs `etcd` in the image.
 The scenarios `cut_off` and `cut_off_by_default` need the binary of application.go in the image.
+The scenario `grow_volumes` mounts loop devices on this machine; it needs xfsprogs, and GROWTH_MAX_SIZE sets its final size.
 The scenario `ipv6_only` runs if it is named, or with KUBE_LAB_IPV6=1, which also switches the lab to IPv6.
 Needs `kubectl`, `helm`, `openssl`, `strace` for `slow_disk`, and Prometheus 3 for `scrape` and `alerts`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
 the example `load` of the operator's crate. Its tag should start with a version. `.ci/operator` does all this in the lab.
@@ -87,6 +88,7 @@ from laptop import LaptopScenarios  # noqa: E402
 from logins import LoginScenarios  # noqa: E402
 from lost_jobs import LostJobScenarios  # noqa: E402
 from manual import ManualScenarios  # noqa: E402
+from max_size import MaxSizeScenarios  # noqa: E402
 from member_changes import MemberChangeScenarios  # noqa: E402
 from mistakes import MistakeScenarios  # noqa: E402
 from observer import Observer  # noqa: E402
@@ -118,7 +120,7 @@ def images_after_0_2(args):
 class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
     EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
-    MemberChangeScenarios,
+    MemberChangeScenarios, MaxSizeScenarios,
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
     ManualScenarios, RollbackScenarios, TakeoverScenarios, AccidentScenarios, AlertScenarios, HistoryScenarios,
     UpgradeScenarios, DerivedQuotaScenarios,
@@ -791,6 +793,8 @@ GROUPS = [
     ["lost_objects", "quiet_scaling", "small_volume", "derived_quota", "fresh_forecast"],
     ["compact_when_full"],
     ["rewritten_config_map"],
+    ["grown_restore"],
+    ["grow_volumes"],
     ["kamaji"],
     ["grow_first"],
     ["planned_work"],
@@ -831,10 +835,10 @@ NEED_LAB = [
     "stranded_restore_in_place", "mistyped_class_in_roll",
     "slow_pull", "namesake", "new_credentials",
     "change_class", "mistyped_class", "mistyped_size", "recurring_mount_failure",
-    "cut_off_by_default", "untried_class", "queued_replacement",
+    "cut_off_by_default", "untried_class", "queued_replacement", "grow_volumes", "grown_restore",
 ]
-# These start dozens of clusters, so they need optimized members, and run only if the command line names them.
-LARGE = ["idle", "fleet"]
+# These start dozens of clusters or write gigabytes, so they run only if the command line names them.
+LARGE = ["idle", "fleet", "grow_volumes"]
 SHORT = [
     "install", "create", "ipv6_only", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate", "quota",
 ]

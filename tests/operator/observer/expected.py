@@ -42,6 +42,7 @@ EXPECTED: dict[str, Expected] = {
     "export_rollback": {"returner": NONE},
     "fleet": {"fleet*": NONE},
     "fresh_forecast": {"foreseen": NONE},
+    "grown_restore": {"outgrown*": NONE},
     "hibernate": {"asleep": NONE},
     "idle": {"idle*": NONE},
     "interrupt_rotation": {"shaken": NONE},
@@ -118,7 +119,9 @@ EXPECTED: dict[str, Expected] = {
     "awaited_requests": {"requested": ADOPTION | OUTAGE | {"CertificateProblem"}},
     "awaited_recovery": {"regained": QUORUM_LOST},
     "drain": {"drained": MEMBER_DOWN},
-    "grow": {"grown": REPAIR, "resized": NONE},
+    "grow": {"grown": REPAIR | {"ExpansionRefused"}, "resized": NONE},
+    # The scenario fills the store faster than the quota of a grown volume reaches the members.
+    "grow_volumes": {"swelling": CRASH | {"ExpansionRefused", "ExpansionLate", "MaxSizeReached"}},
     "keep_newer_disk": {"newer": QUORUM_LOST | {"DiskRolledBack", "MemberExited"}},
     "keep_older_disk": {"older": QUORUM_LOST | {"DiskRolledBack", "MemberExited"}},
     "lose_quorum": {"lost": QUORUM_LOST},
