@@ -6,6 +6,8 @@ replicas: 3
 storage:
   # This size gives a quota of 2Gi, which can need 10Gi. Set at least that size in production; the quota is then a fifth of it.
   size: 8Gi
+  # Lets the operator double the volumes with the data, up to this size. The StorageClass must allow expansions.
+  # maxSize: 100Gi
 
 # For all objects that the operator makes for this cluster, PVCs included.
 # commonMetadata: {labels: {team: shop}, annotations: {}}

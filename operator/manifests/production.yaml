@@ -13,6 +13,7 @@ spec:
   replicas: 3
   storage:
     size: 10Gi                       # the quota is a fifth of this
+    maxSize: 100Gi                   # the volumes double with the data, up to this size
     # storageClassName: ssd          # cannot change later
   tls: {mode: Operator}
   auth: {enabled: true}

@@ -613,6 +613,23 @@ tests:
               action: Run `kubectl -n shop get qbs nightly`.
               runbook: docs/monitoring.md#quoratebackupfailing
 
+  - name: the volumes of a cluster do not grow for a while, and those of another only for a moment
+    interval: 1m
+    input_series:
+      - {series: 'quorate_cluster_storage_limited{namespace="shop",cluster="demo"}', values: 1x10 0x5}
+      - {series: 'quorate_cluster_storage_limited{namespace="shop",cluster="other"}', values: 0x2 1x3 0x9}
+    alert_rule_test:
+      - {alertname: QuorateStorageLimited, eval_time: 4m}
+      - alertname: QuorateStorageLimited
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo}
+            exp_annotations:
+              summary: The volumes of cluster shop/demo should grow, but do not.
+              action: Run `kubectl -n shop describe qc demo`.
+              runbook: docs/monitoring.md#quoratestoragelimited
+      - {alertname: QuorateStorageLimited, eval_time: 12m}
+
   - name: a cluster has older data than its target, until a user accepts that
     interval: 1m
     input_series:

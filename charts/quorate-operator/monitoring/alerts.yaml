@@ -255,6 +255,14 @@ groups:
           summary: Users with limited permissions have full access to cluster {{ or $labels.exported_namespace $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }}, because its auth is off.
           action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} get qu`.
           runbook: docs/monitoring.md#quorateusersnotenforced
+      - alert: QuorateStorageLimited
+        expr: max by (namespace, exported_namespace, cluster, quoratecluster) (quorate_cluster_storage_limited) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The volumes of cluster {{ or $labels.exported_namespace $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} should grow, but do not.
+          action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} describe qc {{ or $labels.quoratecluster $labels.cluster }}`.
+          runbook: docs/monitoring.md#quoratestoragelimited
       - alert: QuorateNewerBackup
         expr: max by (namespace, exported_namespace, cluster, quoratecluster) (quorate_cluster_newer_backup) == 1
         labels: {severity: critical}
