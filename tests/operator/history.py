@@ -33,6 +33,7 @@ from kube import (
 from security import changes_operator, helm, released_chart
 
 VARIABLE = "QUORATE_COMPACT_WHEN_FULL"
+COMPRESS = "QUORATE_COMPRESS"
 QUOTA_MIB = 64
 OBJECT_BYTES = 500_000
 CHANGES = 3 * QUOTA_MIB * 2**20 // OBJECT_BYTES + 1
@@ -44,11 +45,11 @@ NOTIFICATIONS = "etcd_bookmark_counts"
 API_PORT = 16443
 
 
-def check_variable(name, expected):
-    """Checks the values that each member has for the variable of `compactWhenFull`."""
+def check_variable(name: str, expected: list[str], variable: str = VARIABLE) -> None:
+    """Checks the values that each member has for a variable, by default for that of `compactWhenFull`."""
     for pod, one in pods(name).items():
-        values = [variable["value"] for variable in one["spec"]["containers"][0]["env"] if variable["name"] == VARIABLE]
-        check(values == expected, f"{pod} has {VARIABLE}={values}, expected {expected}")
+        values = [found["value"] for found in one["spec"]["containers"][0]["env"] if found["name"] == variable]
+        check(values == expected, f"{pod} has {variable}={values}, expected {expected}")
 
 
 def series(page, metric):

@@ -77,7 +77,7 @@ from derived_quota import DerivedQuotaScenarios  # noqa: E402
 from evidence import EvidenceScenarios  # noqa: E402
 from gitops import GitOpsScenarios  # noqa: E402
 from growth import GrowthScenarios  # noqa: E402
-from history import HistoryScenarios, check_variable  # noqa: E402
+from history import COMPRESS, HistoryScenarios, check_variable  # noqa: E402
 from jobs import JobScenarios  # noqa: E402
 from kube import (  # noqa: E402
     CONTEXT, MANIFESTS, NAMESPACE, TOP, Failure, annotate, apply, check, claims, cluster, conditions, events, follow, get,
@@ -503,7 +503,8 @@ class Suite(
         with self.cluster("restored", replicas=1, bootstrap={"fromBackup": {"backupRef": {"name": "saved"}}}):
             reply = json.loads(self.etcdctl("restored", "get", "kept", "-w", "json"))
             check(reply["count"] == 1, f"the key is gone: {reply}")
-            check_variable("restored", [])
+            check_variable("restored", ["true"])
+            check_variable("restored", ["true"], COMPRESS)
             check(reply["header"]["revision"] > 1_000_000_000, f"the revision went back: {reply}")
             jobs = kubectl("get", "jobs", "-o", "name")
             check("restored-restore" not in jobs, "a pod of the restore keeps the disk, so nobody can replace it")

@@ -51,6 +51,11 @@ fn quorate() -> Program {
     Program::quorate(current())
 }
 
+/// Keeps a store readable for releases before 0.8. They ignore the variable, but would refuse the flag.
+fn uncompressed(program: Program) -> Program {
+    program.wrapped(["env", "QUORATE_COMPRESS=false"].map(str::to_owned).into())
+}
+
 /// Returns the binary that a variable names. `build` is the command that prints its path.
 fn binary_in(variable: &str, build: &str) -> anyhow::Result<PathBuf> {
     let path = std::env::var_os(variable);
@@ -142,13 +147,13 @@ fn released_follower_catches_up_from_wal() -> Outcome {
 
 #[test]
 fn rollbacks_raise_no_false_alarm() -> Outcome {
-    alternate_without_alarm(&released()?)
+    alternate_without_alarm(&quorate(), &released()?)
 }
 
 /// Release 0.4 leaves the seal of the store outdated, or drops it.
 #[test]
 fn rollbacks_to_0_4_raise_no_alarm() -> Outcome {
-    alternate_without_alarm(&release_0_4()?)
+    alternate_without_alarm(&uncompressed(quorate()), &release_0_4()?)
 }
 
 #[test]
@@ -189,8 +194,8 @@ fn roll_back_after_kill(release: PathBuf) -> Outcome {
     Ok(())
 }
 
-fn alternate_without_alarm(release: &Path) -> Outcome {
-    let mut server = Server::start(&quorate())?;
+fn alternate_without_alarm(program: &Program, release: &Path) -> Outcome {
+    let mut server = Server::start(program)?;
     for round in 1..=6 {
         for (step, binary) in [(0, release.to_owned()), (1, current())] {
             if round % 2 == 0 { server.kill() } else { server.terminate().map(drop) }?;
@@ -227,7 +232,8 @@ fn versions_repair_each_other() -> Outcome {
 
 #[test]
 fn members_from_0_4_donate_once_they_agree() -> Outcome {
-    let mut cluster = Cluster::start_direct(&Program::quorate(release_0_4()?).patient(), MEMBERS)?;
+    let program = uncompressed(Program::quorate(release_0_4()?)).patient();
+    let mut cluster = Cluster::start_direct(&program, MEMBERS)?;
     Client::open(&cluster[0])?.write_history(10)?;
     replace(&mut cluster, 1, &current())?;
     cluster.kill(0)?;

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use quorate_harness::load::Session;
+use quorate_harness::load::{Session, noise};
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::limits::MemoryLimit;
 use quorate_harness::process::{Program, Server};
@@ -17,7 +17,7 @@ const VALUE_BYTES: usize = 100_000;
 fn put(server: &Server, keys: Range<i64>) -> Result<()> {
     let mut session = Session::open(&server.url())?;
     for key in keys {
-        session.put(format!("k{key}").into(), vec![1; VALUE_BYTES].into())?;
+        session.put(format!("k{key}").into(), noise(VALUE_BYTES).into())?;
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -12,10 +12,11 @@ use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::process::Server;
+use quorate_harness::process::disk::Disk;
 use quorate_server::storage::{data_dir::DataDir, fs::SharedFs, os_fs::OsFs};
 
-use super::Outcome;
 use super::migration::{migrate, migrate_command, replace, unflushed_etcd};
+use super::{Outcome, etcd};
 
 const KEYS: usize = 8;
 const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
@@ -232,5 +233,26 @@ fn link_to_another_disk_is_refused() -> Outcome {
         std::fs::rename(&disk, &link)?;
     }
     succeed(&mut migrate_command(&server))?;
+    starts_with_keys(&mut server)
+}
+
+#[test]
+fn migration_needs_only_the_room_of_the_compressed_values() -> Outcome {
+    const EXIT_DISK: Option<i32> = Some(20);
+    let Some(disk) = Disk::mount(400)? else { return Ok(()) };
+    let mut server = Server::start_on(&etcd()?, |data_dir, _| Ok(symlink(&disk.root, data_dir)?))?;
+    let client = Client::open(&server.url())?;
+    for key in 0..KEYS {
+        client.put(&format!("key {key}"), vec![b'v'; 1_000_000])?;
+    }
+    drop(client);
+    server.terminate()?;
+    // This leaves 4 MiB beside a WAL segment and the reserve.
+    disk.leave_free(64 + 100 + 4)?;
+    let plain = migrate(&server, &["--quorate-compress=false"])?;
+    ensure!(plain.code == EXIT_DISK && plain.text.contains("too little free space"), "{plain:?}");
+    let compressed = migrate(&server, &[])?;
+    ensure!(compressed.code == Some(0), "{compressed:?}");
+    std::fs::remove_file(disk.filler())?;
     starts_with_keys(&mut server)
 }

@@ -1,20 +1,22 @@
-//! `--quorate-compress`: only the state store sees compressed values, so members may differ.
+//! When members and restores compress. Only the state store sees compressed values, so members may differ.
 
 use std::os::unix::fs::MetadataExt as _;
+use std::process::Command;
 
 use anyhow::{Result, ensure};
-use quorate_harness::blocking::Client;
+use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::load::connect;
-use quorate_harness::process::Server;
 use quorate_harness::process::cluster::Cluster;
-use quorate_harness::process::different::{restore, save};
+use quorate_harness::process::different::save;
+use quorate_harness::process::{START_DEADLINE, Server};
 use quorate_proto::etcdserverpb::StatusRequest;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_proto::jobs::REPORT_VARIABLE;
 
 use crate::archive::fixture::eventually;
 use crate::{Outcome, quorate, runtime};
 
-const SETTING: &str = "--quorate-compress";
+const OFF: &str = "--quorate-compress=false";
 const METRIC: &str = "quorate_state_store_compressed";
 
 /// Writes 10 MB of values that shrink to a third, as Pods do. Returns the last revision.
@@ -46,12 +48,13 @@ fn reports_compression(server: &Server) -> Result<bool> {
 #[test]
 fn members_with_and_without_the_setting_have_the_same_data() -> Outcome {
     let mut cluster = Cluster::start_direct(&quorate().patient(), 3)?;
-    cluster.terminate(0)?;
-    cluster.respawn_with(0, &[SETTING])?;
-    cluster.wait_healthy(0)?;
+    cluster.terminate(1)?;
+    cluster.respawn_with(1, &[OFF])?;
+    cluster.wait_healthy(1)?;
     let revision = put_pods(&cluster[0].url())?;
 
-    // A stop flushes all rows, so the reads below come from the files. Reading needs no setting.
+    // A stop flushes all rows, so the reads below come from the files.
+    Client::open(&cluster[1].url())?.all(revision)?;
     for member in [0, 1] {
         cluster.terminate(member)?;
         cluster.restart(member)?;
@@ -67,28 +70,96 @@ fn members_with_and_without_the_setting_have_the_same_data() -> Outcome {
     Ok(())
 }
 
+/// Puts a few values that compress, and returns the last revision.
+fn put_large(server: &Server) -> Result<i64> {
+    let client = Client::open(&server.url())?;
+    (0..5).try_fold(0, |_, number| client.put(&format!("large{number}"), vec![number; 17_000]))
+}
+
+/// The operator of any release turns compression off by omitting the variable.
 #[test]
-fn restore_compresses_only_with_its_own_setting() -> Outcome {
-    let original = Server::start(&quorate().patient().with(&[SETTING]))?;
-    let revision = put_pods(&original.url())?;
-    eventually(|| {
-        ensure!(reports_compression(&original)?);
-        Ok(())
-    })?;
+fn member_of_the_operator_compresses_only_with_the_setting() -> Outcome {
+    let start_dir = tempfile::tempdir()?;
+    let of_operator = format!("--start-dir={}", start_dir.path().display());
+    let mut server = Server::start(&quorate())?;
+    server.terminate()?;
+    for (flags, compresses) in
+        [(&[&*of_operator][..], false), (&[&of_operator, "--quorate-compress=true"], true)]
+    {
+        server.respawn_with(flags)?;
+        server.wait_healthy(START_DEADLINE)?;
+        put_large(&server)?;
+        // The stop flushes the rows.
+        server.terminate()?;
+        server.restart()?;
+        assert_eq!(reports_compression(&server)?, compresses, "{flags:?}");
+        server.terminate()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn restore_compresses_by_default_except_in_a_job_of_the_operator() -> Outcome {
+    let original = Server::start(&quorate())?;
+    let revision = put_large(&original)?;
     let expected = Client::open(&original.url())?.all(revision)?;
     let saved = save(&original)?;
 
-    for compresses in [false, true] {
+    for (is_job, variable, compresses) in [
+        (false, None, true),
+        (false, Some("false"), false),
+        (true, None, false),
+        (true, Some("true"), true),
+    ] {
         let restored = Server::start_on(&quorate(), |data_dir, ports| {
-            let flags = [
-                format!("--initial-cluster=default={}", ports.peer_url()),
-                format!("--initial-advertise-peer-urls={}", ports.peer_url()),
-                format!("{SETTING}={compresses}"),
-            ];
-            restore(&quorate(), &saved, data_dir, &flags)
+            let mut restore = Command::new(quorate().path);
+            restore.args(["snapshot", "restore", "--bump-revision=0"]).arg(&saved);
+            restore.arg("--data-dir").arg(data_dir);
+            restore.arg(format!("--initial-cluster=default={}", ports.peer_url()));
+            restore.arg(format!("--initial-advertise-peer-urls={}", ports.peer_url()));
+            restore.envs(variable.map(|value| ("QUORATE_COMPRESS", value)));
+            let report = data_dir.with_file_name("termination-log");
+            restore.envs(is_job.then_some((REPORT_VARIABLE, report)));
+            succeed(&mut restore).map(drop)
         })?;
-        assert_eq!(reports_compression(&restored)?, compresses);
+        assert_eq!(reports_compression(&restored)?, compresses, "{is_job}, {variable:?}");
         assert!(Client::open(&restored.url())?.all(revision)? == expected);
     }
+    Ok(())
+}
+
+/// With `--quorate-compress=false`, this version writes the format of release 0.7.
+#[test]
+fn plain_store_stays_plain_until_a_quorum_accepts_its_member() -> Outcome {
+    let mut cluster = Cluster::start_direct(&quorate(), 2)?;
+    cluster.terminate(0)?;
+    cluster.respawn_with(0, &[OFF])?;
+    cluster.wait_healthy(0)?;
+    put_large(&cluster[0])?;
+    // The WAL records the commit of an entry only together with a later entry.
+    Client::open(&cluster[0].url())?.put("later", "")?;
+    (0..2).try_for_each(|member| cluster.kill(member))?;
+
+    // The member applies its WAL without a quorum, and flushes those rows when it stops.
+    cluster.respawn(0)?;
+    eventually(|| {
+        ensure!(cluster[0].metric("etcd_debugging_mvcc_keys_total")? >= 5.0);
+        Ok(())
+    })?;
+    assert_eq!(cluster.terminate(0)?, Some(0));
+    let store = std::fs::read(cluster[0].data_dir().join("member/state.redb"))?;
+    ensure!(store.chunks(4096).any(|page| page == [4; 4096]), "the store lacks the plain value");
+
+    (0..2).try_for_each(|member| cluster.respawn(member))?;
+    cluster.wait_healthy(0)?;
+    assert!(!reports_compression(&cluster[0])?);
+    succeed(Command::new(quorate().path).args([
+        "ctl",
+        "defrag",
+        "--command-timeout=60s",
+        "--endpoints",
+        &cluster[0].url(),
+    ]))?;
+    assert!(reports_compression(&cluster[0])?);
     Ok(())
 }

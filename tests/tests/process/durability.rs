@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_harness::load::{Session, connect};
+use quorate_harness::load::{Session, connect, noise};
 use quorate_harness::process::Server;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -278,7 +278,7 @@ fn defragmentation_returns_compacted_space() -> Outcome {
     let server = Server::start(&quorate().patient())?;
     let mut session = Session::open(&server.url())?;
     for _ in 0..PUTS {
-        session.put("k".into(), vec![b'v'; 8 << 10].into())?;
+        session.put("k".into(), noise(8 << 10).into())?;
     }
     session.compact(false)?;
     runtime()?.block_on(async {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use quorate_harness::load::connect;
+use quorate_harness::load::{connect, noise};
 use quorate_harness::process::Server;
 use quorate_harness::process::disk::Disk;
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -45,7 +45,7 @@ struct Filled {
 /// Puts values under new keys until the member refuses a put of each client.
 async fn fill(url: &str, clients: usize, value_bytes: usize) -> anyhow::Result<Filled> {
     let next = Arc::new(AtomicUsize::new(0));
-    let value = Bytes::from(vec![b'v'; value_bytes]);
+    let value = Bytes::from(noise(value_bytes));
     let mut filling = JoinSet::new();
     for _ in 0..clients {
         let mut kv = KvClient::new(connect(url).await?);
@@ -77,7 +77,7 @@ async fn fill(url: &str, clients: usize, value_bytes: usize) -> anyhow::Result<F
 async fn wait_for_puts(url: &str, value_bytes: usize) -> Outcome {
     let (mut kv, mut maintenance) =
         (KvClient::new(connect(url).await?), MaintenanceClient::new(connect(url).await?));
-    let value = vec![b'w'; value_bytes].into();
+    let value = noise(value_bytes).into();
     let put = PutRequest { key: "/again".into(), value, ..Default::default() };
     let deadline = Instant::now() + DEADLINE;
     loop {

@@ -32,6 +32,7 @@ mod draining;
 mod durability;
 mod elections;
 mod encryption;
+mod equal_disk;
 mod etcd_logs;
 mod failed_restores;
 mod failover;

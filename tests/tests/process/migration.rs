@@ -373,18 +373,10 @@ fn row_that_fails_a_start_is_refused() -> Outcome {
     etcd.refuses(&[], 11, "damaged")
 }
 
-/// Fills a disk, except for `free_mib`.
-fn leave_free(disk: &Disk, free_mib: u64) -> Outcome {
-    let filler = std::fs::File::create(disk.root.join("filler"))?;
-    let space = rustix::fs::statvfs(&disk.root)?;
-    let bytes = space.f_bavail * space.f_frsize - (free_mib << 20);
-    Ok(rustix::fs::fallocate(filler, rustix::fs::FallocateFlags::empty(), 0, bytes)?)
-}
-
 #[test]
 fn needed_space_is_named_and_enough() -> Outcome {
     let Some(disk) = Disk::mount(256)? else { return Ok(()) };
-    let leave = |free_mib| leave_free(&disk, free_mib);
+    let leave = |free_mib| disk.leave_free(free_mib);
     let small = Recorded::within(&disk.root, "3.4", "wal-dir")?;
     let large = Recorded::new("3.4", "wal-dir")?;
     // Each of the two directories needs space on its own disk.
@@ -411,9 +403,9 @@ fn missing_reserve_fails_only_the_check() -> Outcome {
     let Some(disk) = Disk::mount(256)? else { return Ok(()) };
     let etcd = Recorded::within(&disk.root, "3.4", "disarmed")?;
     // The conversion needs a WAL segment and the reserve, of 64 MiB each.
-    leave_free(&disk, 128)?;
+    disk.leave_free(128)?;
     etcd.refuses(&[], 20, "too little free space")?;
-    leave_free(&disk, 130)?;
+    disk.leave_free(130)?;
     let check = run_to_end(&mut etcd.command(&["migrate", "--check"], &[]), COMMAND_DEADLINE)?;
     assert!(check.code == Some(20) && check.text.contains("too little free space"), "{check:?}");
     let mut server = etcd.spawn(0, etcd.ports, &[])?;

@@ -33,6 +33,10 @@ const RETIRED: &[&str] = &[
     // Up to release 0.8, a restore repeated revisions.
     "flag snapshot restore --bump-revision default 0",
     "flag ctl snapshot restore --bump-revision default 0",
+    // Release 0.8 had compression off by default, because release 0.7 cannot read a compressed store.
+    "flag --quorate-compress default \"false\"",
+    "flag snapshot restore --quorate-compress default false",
+    "flag snapshot resume --quorate-compress default false",
 ];
 
 /// Returns the releases whose data this run opens: all in the long form, and otherwise the newest.
@@ -75,7 +79,7 @@ fn released_data_opens_and_takes_writes() -> Outcome {
 
 fn open_and_write(fixture: &Fixture) -> Outcome {
     let released = fixture.segments()?;
-    let members = fixture.start(&quorate().path, &["--max-wals=2"])?;
+    let members = fixture.start(&quorate().path, &["--max-wals=2", "--quorate-compress"])?;
     fixture.check(&members)?;
     for dir in [fixture.dir.join("m0/member"), fixture.wal_dir()] {
         ensure!(!dir.join("reserve").exists(), "{} keeps its reserve file", dir.display());

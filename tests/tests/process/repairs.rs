@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use anyhow::ensure;
-use quorate_harness::load::{RetryingWriters, Session, connect};
+use quorate_harness::load::{RetryingWriters, Session, connect, noise};
 use quorate_harness::login::{Login, verdict};
 use quorate_harness::process::bad_sector::BadSector;
 use quorate_harness::process::cluster::Cluster;
@@ -386,7 +386,7 @@ fn copies_and_strangers_exchange_no_state() -> Outcome {
 fn full_disk_keeps_the_old_store() -> Outcome {
     let Some(disk) = Disk::mount(1)? else { return Ok(()) };
     let mut cluster = filled(&quorate().patient())?;
-    Session::open(&cluster[0].url())?.put("large".into(), vec![1; 1_200_000].into())?;
+    Session::open(&cluster[0].url())?.put("large".into(), noise(1_200_000).into())?;
     spoil(&mut cluster, 0, 7)?;
     let snap = cluster[0].data_dir().join("member/snap");
     std::fs::remove_dir_all(&snap)?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use quorate_harness::blocking::Client;
-use quorate_harness::load::connect_once;
+use quorate_harness::load::{connect_once, noise};
 use quorate_harness::login::Login;
 use quorate_harness::process::Server;
 use quorate_harness::process::shape::Shape;
@@ -23,7 +23,7 @@ const PUTS: usize = 60;
 
 /// Overwrites the key `k` again and again, and returns the last revision.
 fn overwrite(client: &Client) -> anyhow::Result<i64> {
-    (0..PUTS).try_fold(0, |_, _| client.put("k", vec![7; VALUE_BYTES]))
+    (0..PUTS).try_fold(0, |_, _| client.put("k", noise(VALUE_BYTES)))
 }
 
 #[test]

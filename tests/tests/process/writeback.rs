@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use quorate_harness::load::Session;
+use quorate_harness::load::{Session, noise};
 use quorate_harness::login::Login;
 use quorate_harness::process::{Program, Server, limits, locate};
 use quorate_proto::etcdserverpb::{DefragmentRequest, RangeRequest};
@@ -32,7 +32,7 @@ fn traced(trace: &Path, fault: &str) -> anyhow::Result<Program> {
 }
 
 fn put_large_value(server: &Server) -> Outcome {
-    Session::open(&server.url())?.put("k".into(), vec![7; VALUE_BYTES].into())?;
+    Session::open(&server.url())?.put("k".into(), noise(VALUE_BYTES).into())?;
     Ok(())
 }
 

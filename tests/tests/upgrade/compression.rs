@@ -40,8 +40,7 @@ fn release_0_7_refuses_a_compressed_store_until_it_is_defragmented() -> Outcome 
     put_large(&server, "plain")?;
     server.terminate()?;
     server.set_binary(&current());
-    server.respawn_with(&["--quorate-compress"])?;
-    server.wait_healthy(DEADLINE)?;
+    server.restart()?;
     let revision = put_large(&server, "compressed")?;
     let expected = Client::open(&server.url())?.all(revision)?;
     server.terminate()?;
@@ -52,7 +51,8 @@ fn release_0_7_refuses_a_compressed_store_until_it_is_defragmented() -> Outcome 
     assert!(server.log().contains("start the version that wrote it"), "{}", server.log());
 
     server.set_binary(&current());
-    server.restart()?;
+    server.respawn_with(&["--quorate-compress=false"])?;
+    server.wait_healthy(DEADLINE)?;
     assert!(
         Client::open(&server.url())?.all(revision)? == expected,
         "the refusal has changed the data"

@@ -166,3 +166,10 @@ async fn loop_closed(channel: Channel, shared: Rc<Shared>) -> anyhow::Result<()>
         shared.latencies.borrow_mut().saturating_record(latency_ns);
     }
 }
+
+/// Returns a value that does not compress, so that it takes its whole length in a state store.
+pub fn noise(bytes: usize) -> Vec<u8> {
+    let mut value = vec![0; bytes];
+    fastrand::Rng::with_seed(1).fill(&mut value);
+    value
+}

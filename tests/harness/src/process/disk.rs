@@ -42,6 +42,19 @@ impl Disk {
         let root = PathBuf::from(format!("/proc/{}/root", holder.id())).join(relative);
         Ok(Some(Disk { holder, root, _mount_point: mount_point }))
     }
+
+    /// Fills the disk, except for `free_mib`. Replaces the filler of an earlier call.
+    pub fn leave_free(&self, free_mib: u64) -> anyhow::Result<()> {
+        let filler = std::fs::File::create(self.filler())?;
+        let space = rustix::fs::statvfs(&self.root)?;
+        let bytes = space.f_bavail * space.f_frsize - (free_mib << 20);
+        Ok(rustix::fs::fallocate(filler, rustix::fs::FallocateFlags::empty(), 0, bytes)?)
+    }
+
+    /// Returns the file of [`Disk::leave_free`].
+    pub fn filler(&self) -> PathBuf {
+        self.root.join("filler")
+    }
 }
 
 impl Drop for Disk {

@@ -282,6 +282,9 @@ impl Fixture {
     }
 
     /// Starts the first `count` members, without waiting.
+    ///
+    /// They compress only with the flag `--quorate-compress`. Otherwise releases before 0.8 could not open their stores, and
+    /// a test could not find a value in such a file. All releases accept the variable, and the older ones ignore it.
     pub fn spawn(
         &self,
         binary: &Path,
@@ -294,8 +297,13 @@ impl Fixture {
             |member: usize| format!("http://127.0.0.1:{}", usize::from(FIRST_PEER_PORT) + member);
         let cluster: Vec<_> =
             (0..count).map(|member| format!("m{member}={}", url(member))).collect();
+        let setting = match flags.contains(&"--quorate-compress") {
+            true => "--unset=QUORATE_COMPRESS",
+            false => "QUORATE_COMPRESS=false",
+        };
         let spawn = |member| {
-            let mut program = Program::quorate(binary.to_owned()).with(flags);
+            let wrapper = vec!["env".to_owned(), setting.to_owned()];
+            let mut program = Program::quorate(binary.to_owned()).with(flags).wrapped(wrapper);
             program.flags.extend([
                 format!("--name=m{member}"),
                 format!("--data-dir={}/m{member}", self.dir.display()),

@@ -8,6 +8,7 @@ use std::process::Command;
 use prost::Message as _;
 use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::diff::users;
+use quorate_harness::load::noise;
 use quorate_harness::login::Login;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::disk::Disk;
@@ -476,7 +477,7 @@ fn rehearsal_stops_before_the_disk_is_full() -> Outcome {
     let mut rehearsal = Rehearsal::start(&server, &[OFTEN, &flag])?;
     let large = || pb::PutRequest {
         key: "large".into(),
-        value: vec![1; 1_000_000].into(),
+        value: noise(1_000_000).into(),
         ..Default::default()
     };
     (0..5).try_for_each(|_| client.send("KV/Put", large()))?;

@@ -1,0 +1,149 @@
+//! What a member holds fits an equal disk again, although its plain values would not. Data that does not fit fills no disk.
+//!
+//! The disk has 320 MiB, so free space is low below 80 MiB. Only the long form writes the 286 MiB that such a member accepts.
+//! The short form takes the disk's space away instead.
+
+use std::os::unix::fs::symlink;
+
+use anyhow::{Result, ensure};
+use quorate_harness::blocking::{Client, succeed};
+use quorate_harness::load::noise;
+use quorate_harness::login::Login;
+use quorate_harness::process::disk::Disk;
+use quorate_harness::process::{Ports, START_DEADLINE, Server};
+use quorate_proto::etcdserverpb::MemberAddRequest;
+use tempfile::TempDir;
+
+use crate::archive::fixture::{Fixture, assert_fails, eventually};
+use crate::encryption::{KEY, VARIABLE};
+use crate::{Outcome, quorate};
+
+const DISK_MIB: u32 = 320;
+const LOW_MIB: u64 = 80;
+const SEGMENT_MIB: u64 = 64;
+const VALUE_BYTES: usize = 1_000_000;
+const NO_PEER: &str = "http://127.0.0.1:1";
+
+/// Returns a member with `count` values.
+fn filled(count: usize, value: &[u8]) -> Result<Fixture> {
+    let source = Fixture::start(&quorate().patient())?;
+    for number in 0..count {
+        source.put(&format!("large{number}"), value.to_vec())?;
+    }
+    Ok(source)
+}
+
+fn filled_with_text() -> Result<Fixture> {
+    let count = if quorate_seeds::is_long() { 300 } else { 8 };
+    filled(count, &[noise(20_000), vec![b'v'; VALUE_BYTES - 20_000]].concat())
+}
+
+fn assert_same_keys(source: &Server, copy: &Server) -> Outcome {
+    let expected = Client::open(&source.url())?.hash(0)?;
+    eventually(|| {
+        ensure!(Client::open(&copy.url())?.hash(0)?.hash == expected.hash, "{}", copy.log());
+        Ok(())
+    })
+}
+
+fn save(source: &Fixture, name: &str) -> Outcome {
+    succeed(&mut source.command(&["save", name, "--endpoints", &source.server.url()])).map(drop)
+}
+
+#[test]
+fn each_kind_of_backup_fits_an_equal_disk() -> Outcome {
+    let mut source = filled_with_text()?;
+    save(&source, "plain.db")?;
+    source.variables.push((VARIABLE, KEY.to_owned()));
+    save(&source, "encrypted.db")?;
+    source.followed()?.stop()?;
+    let expected = source.client.all(0)?;
+
+    for backup in ["plain.db", "encrypted.db", "archive"] {
+        let Some(disk) = Disk::mount(DISK_MIB)? else { return Ok(()) };
+        let is_short = !quorate_seeds::is_long();
+        if is_short {
+            disk.leave_free(SEGMENT_MIB + LOW_MIB + 4)?;
+        }
+        source.archive = source.path(backup).display().to_string();
+        let data_dir = disk.root.join("data");
+        let mut plain = source.restore_command(&data_dir, NO_PEER, &["--quorate-compress=false"]);
+        assert_fails(&mut plain, &["enlarge the disk"])?;
+
+        let restored = Server::start_on(&quorate(), |link, ports| {
+            succeed(&mut source.restore_command(&data_dir, &ports.peer_url(), &[]))?;
+            if is_short {
+                std::fs::remove_file(disk.filler())?;
+            }
+            Ok(symlink(&data_dir, link)?)
+        })?;
+        let client = Client::open(&restored.url())?;
+        assert!(client.all(0)? == expected, "{backup}");
+        client.put("next", "")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn restore_that_cannot_fit_stops_and_frees_its_space() -> Outcome {
+    // Free space is low below 32 MiB, and a restore leaves half of that.
+    let Some(disk) = Disk::mount(128)? else { return Ok(()) };
+    disk.leave_free(SEGMENT_MIB + 33)?;
+    let mut source = filled(20, &noise(VALUE_BYTES))?;
+    save(&source, "saved.db")?;
+    source.archive = source.path("saved.db").display().to_string();
+    let data_dir = disk.root.join("data");
+    let mut restore = source.restore_command(&data_dir, NO_PEER, &[]);
+    assert_fails(&mut restore, &["needs about", "enlarge the disk"])?;
+    let space = rustix::fs::statvfs(&disk.root)?;
+    ensure!((space.f_bavail * space.f_frsize) >> 20 >= SEGMENT_MIB + 32, "files are left");
+    Ok(())
+}
+
+/// Returns a member that was restored from `source`, so that it can only give its keys to a new member as a state snapshot.
+fn restored_leader(mut source: Fixture) -> Result<Server> {
+    save(&source, "saved.db")?;
+    source.archive = source.path("saved.db").display().to_string();
+    Ok(source.restore(&[])?.0)
+}
+
+/// Starts a learner on `disk`. With `wal_dir`, its WAL takes no space there.
+fn add_learner(leader: &Server, disk: &Disk, wal_dir: Option<&TempDir>) -> Result<Server> {
+    let ports = Ports::free()?;
+    let learner = MemberAddRequest { peer_ur_ls: vec![ports.peer_url()], is_learner: true };
+    Login::anonymous(&leader.url())?.send("Cluster/MemberAdd", learner)?;
+    let mut program = quorate().with(&["--name=learner", &format!("--join={}", leader.peer_url())]);
+    program.flags.extend(wal_dir.map(|dir| format!("--wal-dir={}/wal", dir.path().display())));
+    Server::create(&program, ports, |link, _| {
+        std::fs::create_dir(disk.root.join("data"))?;
+        Ok(symlink(disk.root.join("data"), link)?)
+    })
+}
+
+#[test]
+fn state_snapshot_fits_an_equal_disk() -> Outcome {
+    let Some(disk) = Disk::mount(DISK_MIB)? else { return Ok(()) };
+    let leader = restored_leader(filled_with_text()?)?;
+    let wal_dir = (!quorate_seeds::is_long()).then(tempfile::tempdir).transpose()?;
+    if wal_dir.is_some() {
+        disk.leave_free(LOW_MIB + 5)?;
+    }
+    let mut learner = add_learner(&leader, &disk, wal_dir.as_ref())?;
+    learner.wait_log("receiving a state snapshot", START_DEADLINE)?;
+    assert_same_keys(&leader, &learner)?;
+    ensure!(!learner.log().contains("cannot receive"), "{}", learner.log());
+    Ok(())
+}
+
+#[test]
+fn state_snapshot_that_cannot_fit_arrives_once_there_is_room() -> Outcome {
+    // Free space is low below 16 MiB, and a transfer leaves half of that.
+    let Some(disk) = Disk::mount(64)? else { return Ok(()) };
+    disk.leave_free(19)?;
+    let leader = restored_leader(filled(14, &noise(VALUE_BYTES))?)?;
+    let wal_dir = tempfile::tempdir()?;
+    let mut learner = add_learner(&leader, &disk, Some(&wal_dir))?;
+    learner.wait_log("bytes are free; enlarge the disk", START_DEADLINE)?;
+    std::fs::remove_file(disk.filler())?;
+    assert_same_keys(&leader, &learner)
+}
