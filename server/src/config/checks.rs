@@ -7,10 +7,10 @@ use tracing::level_filters::LevelFilter;
 
 use super::settings::Settings;
 use super::{
-    AutoCompaction, CLIENT_THREADS_MAX, Config, ConfigError, CorruptionChecks, FeatureGate,
-    Http2Config, LimitConfig, ListenAddr, ListenConfig, MemberConfig, MembershipConfig,
-    MonitorConfig, RaftConfig, StorageConfig, TlsConfig, features, first_start, mistakes,
-    process_memory, tls, value,
+    AutoCompaction, AutoDisarm, CLIENT_THREADS_MAX, Config, ConfigError, CorruptionChecks,
+    FeatureGate, Http2Config, LimitConfig, ListenAddr, ListenConfig, MemberConfig,
+    MembershipConfig, MonitorConfig, ProgressInterval, RaftConfig, StorageConfig, TlsConfig,
+    features, first_start, mistakes, process_memory, tls, value,
 };
 use crate::telemetry::{LogConfig, LogFormat, LogOutput, Rotation, TraceConfig};
 
@@ -28,8 +28,9 @@ const SAMPLING_RATE_MAX: u32 = 1_000_000;
 const ELECTION_MS_MAX: u64 = 50_000;
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
 const WARNING_UNARY_REQUEST_DEFAULT: Duration = Duration::from_millis(300);
+const COMPACT_WHEN_FULL: &str = "quorate-compact-when-full";
 const WATCH_PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
-/// Replaces that default with `--quorate-compact-when-full`.
+/// Replaces that default with `--quorate-compact-when-full=true`, or from the first early compaction on.
 const WATCH_PROGRESS_INTERVAL_SHORT_HISTORY: Duration = Duration::from_secs(5);
 const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
@@ -65,6 +66,8 @@ fn read(settings: &Settings, mut notices: Vec<String>) -> Config {
     let member = member(settings, &mut notices);
     join.mistakes = mistakes::find(settings, &member, first_start::names_others(settings));
     listen.tls = tls::read(settings, &member.data_dir, &cluster, &mut notices);
+    let auto_compaction = settings.keep(auto_compaction(settings)).unwrap_or(AutoCompaction::Off);
+    let storage = storage(settings, auto_compaction);
     Config {
         member,
         join,
@@ -76,8 +79,8 @@ fn read(settings: &Settings, mut notices: Vec<String>) -> Config {
         raft: raft(settings, features::is_on(&features, "LeaseCheckpoint")),
         listen,
         limits: limits(settings, &mut notices),
-        storage: storage(settings),
-        auto_compaction: settings.keep(auto_compaction(settings)).unwrap_or(AutoCompaction::Off),
+        storage,
+        auto_compaction,
         log: log(settings, &mut notices),
         traces: settings.keep(traces(settings)).flatten(),
         monitor: MonitorConfig {
@@ -86,7 +89,7 @@ fn read(settings: &Settings, mut notices: Vec<String>) -> Config {
                 Duration::ZERO => WARNING_UNARY_REQUEST_DEFAULT,
                 time => time,
             },
-            watch_progress_interval: watch_progress_interval(settings, &mut notices),
+            watch_progress_interval: watch_progress_interval(settings, &storage, &mut notices),
             warning_apply: settings.duration("warning-apply-duration"),
             corruption: corruption_checks(settings, &features),
             features,
@@ -126,22 +129,28 @@ fn corruption_checks(settings: &Settings, features: &[FeatureGate]) -> Corruptio
     }
 }
 
-fn watch_progress_interval(settings: &Settings, notices: &mut Vec<String>) -> Duration {
+fn watch_progress_interval(
+    settings: &Settings,
+    storage: &StorageConfig,
+    notices: &mut Vec<String>,
+) -> ProgressInterval {
     const NAME: &str = "watch-progress-notify-interval";
     let interval = settings.duration(NAME);
-    let is_unset = settings.is_default(NAME) || interval.is_zero();
-    match interval {
-        // An idle watch resumes from the last revision that it was told. A flood may compact that revision within
-        // seconds, and the client would then have to list all its keys again.
-        _ if is_unset && settings.flag("quorate-compact-when-full") => {
-            WATCH_PROGRESS_INTERVAL_SHORT_HISTORY
-        }
-        Duration::ZERO => WATCH_PROGRESS_INTERVAL_DEFAULT,
-        interval if interval < WATCH_PROGRESS_INTERVAL_MIN => {
+    if !settings.is_default(NAME) && !interval.is_zero() {
+        if interval < WATCH_PROGRESS_INTERVAL_MIN {
             notices.push(format!("{} must be at least 100ms; using 100ms", settings.label(NAME)));
-            WATCH_PROGRESS_INTERVAL_MIN
         }
-        interval => interval,
+        return ProgressInterval::fixed(interval.max(WATCH_PROGRESS_INTERVAL_MIN));
+    }
+    // An idle watch resumes from the last revision that it was told. A flood may compact that revision within seconds, and
+    // the client would then have to list all its keys again.
+    let short = WATCH_PROGRESS_INTERVAL_SHORT_HISTORY;
+    if settings.flag(COMPACT_WHEN_FULL) {
+        ProgressInterval::fixed(short)
+    } else if storage.compacts_when_full == Some(false) {
+        ProgressInterval::fixed(WATCH_PROGRESS_INTERVAL_DEFAULT)
+    } else {
+        ProgressInterval { usual: WATCH_PROGRESS_INTERVAL_DEFAULT, after_early_compaction: short }
     }
 }
 
@@ -303,7 +312,7 @@ pub(super) fn affordable_bytes(default_bytes: u64, memory_bytes: u64) -> u64 {
     (default_bytes * memory_bytes / FULL_BUFFERS_MEMORY_BYTES).max(CACHE_BYTES_MIN)
 }
 
-fn storage(settings: &Settings) -> StorageConfig {
+fn storage(settings: &Settings, auto_compaction: AutoCompaction) -> StorageConfig {
     let memory_bytes = process_memory::limit_bytes() as u64;
     let buffer_bytes = |name| match settings.is_default(name) {
         true => affordable_bytes(settings.number(name), memory_bytes),
@@ -320,10 +329,33 @@ fn storage(settings: &Settings) -> StorageConfig {
             0 => Some(QUOTA_BYTES_DEFAULT),
             bytes => u64::try_from(bytes).ok(),
         },
-        quota_auto_disarm: settings.flag("quota-auto-disarm")
-            || settings.flag("quorate-compact-when-full"),
+        auto_disarm: auto_disarm(settings),
+        compacts_when_full: compacts_when_full(settings, auto_compaction),
         window_bytes: buffer_bytes("quorate-window-bytes"),
         cache_bytes,
+    }
+}
+
+fn auto_disarm(settings: &Settings) -> AutoDisarm {
+    const NAME: &str = "quota-auto-disarm";
+    if !settings.flag(NAME) {
+        AutoDisarm::Off
+    } else if settings.is_default(NAME) && !settings.flag(COMPACT_WHEN_FULL) {
+        AutoDisarm::OfMembers
+    } else {
+        AutoDisarm::AlsoUnknown
+    }
+}
+
+/// Early compaction costs history, so it is on by default only if the owner has shown that history may go.
+fn compacts_when_full(settings: &Settings, auto_compaction: AutoCompaction) -> Option<bool> {
+    if !settings.is_default(COMPACT_WHEN_FULL) {
+        Some(settings.flag(COMPACT_WHEN_FULL))
+    } else if settings.is_set("start-dir") {
+        // The operator says "off" by omitting the variable.
+        Some(false)
+    } else {
+        (auto_compaction != AutoCompaction::Off).then_some(true)
     }
 }
 

@@ -123,7 +123,6 @@ pub(super) fn read(settings: &Settings, notices: &mut Vec<String>) -> (InitialCl
         drops_v2,
         avoids_slow_disks,
         when_cut_off,
-        compacts_when_full: settings.flag("quorate-compact-when-full"),
         compresses: (!settings.is_default("quorate-compress"))
             .then(|| settings.flag("quorate-compress")),
         quotas,

@@ -88,6 +88,8 @@ impl Flag {
             ("log-level", "dpanic") => "panic",
             ("log-level" | "log-format" | "metrics" | "tls-min-version", "") => self.default,
             ("auto-compaction-retention" | "auth-token", "") => self.default,
+            // Other settings decide its default, so the help shows none.
+            ("quorate-compact-when-full", "") => "false",
             ("log-level", level) => return Value::parse(self.kind, level),
             (name, _) if name.ends_with("-bytes") => return Value::parse_size(self.kind, text),
             _ => text,

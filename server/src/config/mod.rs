@@ -166,8 +166,6 @@ pub struct JoinConfig {
     /// Whether the member compares its disk with the others. The other released structs cannot gain a field.
     pub(crate) avoids_slow_disks: bool,
     pub(crate) when_cut_off: WhenCutOff,
-    /// Whether the leader compacts history before it fills the store.
-    pub(crate) compacts_when_full: bool,
     /// The value of `--quorate-compress`, if it is given. Its default depends on whether the operator has started the process.
     pub(crate) compresses: Option<bool>,
     /// The file with the quotas per prefix, which may be in `start_dir`.
@@ -226,12 +224,37 @@ pub struct StorageConfig {
     pub wals_max: Option<u64>,
     /// Size of the data at which writes are refused; `None` is no quota.
     pub quota_bytes: Option<u64>,
-    /// Whether the member disarms its NOSPACE alarm once the data is well below the quota.
-    pub quota_auto_disarm: bool,
+    pub auto_disarm: AutoDisarm,
+    /// Whether the leader compacts history before it fills the store. With `None`, it does once a client has compacted.
+    pub compacts_when_full: Option<bool>,
     /// Memory for the newest revisions.
     pub window_bytes: u64,
     /// Memory for the cache of the state store.
     pub cache_bytes: u64,
+}
+
+/// The NOSPACE alarms that the leader disarms once the data is well below the quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AutoDisarm {
+    Off,
+    /// Those that a member has raised.
+    OfMembers,
+    /// Also those that etcd or release 0.8 has stored without their raiser. On 0.8, these settings ended every alarm.
+    AlsoUnknown,
+}
+
+/// The time between two progress notifications to a watcher that asked for them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProgressInterval {
+    pub usual: Duration,
+    /// Replaces `usual` from the store's first early compaction on. `usual` is a multiple of it.
+    pub after_early_compaction: Duration,
+}
+
+impl ProgressInterval {
+    pub const fn fixed(interval: Duration) -> Self {
+        Self { usual: interval, after_early_compaction: interval }
+    }
 }
 
 /// The history that automatic compaction keeps.
@@ -251,8 +274,7 @@ pub struct MonitorConfig {
     pub warning_unary_request: Duration,
     /// Entries that take longer to apply are logged.
     pub warning_apply: Duration,
-    /// Time between two progress notifications to a watcher that asked for them.
-    pub watch_progress_interval: Duration,
+    pub watch_progress_interval: ProgressInterval,
     pub corruption: CorruptionChecks,
     pub features: Vec<FeatureGate>,
 }

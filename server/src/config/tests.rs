@@ -672,15 +672,53 @@ fn copied_name_does_not_join_by_the_list() {
 }
 
 #[test]
-fn compaction_when_full_disarms_and_shortens_only_the_default_progress_interval() {
-    let settings = |line: &str| {
-        let config = load_with(line, &[("QUORATE_COMPACT_WHEN_FULL", "true")]).unwrap();
-        (config.storage.quota_auto_disarm, config.monitor.watch_progress_interval.as_secs())
-    };
-    assert_eq!(settings(""), (true, 5));
-    assert_eq!(settings("--watch-progress-notify-interval=10m"), (true, 600));
-    assert_eq!(settings("--experimental-watch-progress-notify-interval=1m"), (true, 60));
-    assert_eq!(config("").monitor.watch_progress_interval.as_secs(), 600);
+fn early_compaction_is_on_once_the_owner_has_shown_that_history_may_go() {
+    const OPERATOR: &str = "--start-dir s --join http://a:2380 --auto-compaction-retention 1h";
+    for (line, variable, expected) in [
+        ("", None, None),
+        ("--auto-compaction-retention 0", None, None),
+        ("--auto-compaction-retention 1h", None, Some(true)),
+        ("--auto-compaction-mode revision --auto-compaction-retention 9", None, Some(true)),
+        ("--auto-compaction-retention 1h", Some("false"), Some(false)),
+        ("--quorate-compact-when-full=false", None, Some(false)),
+        ("--quorate-compact-when-full", None, Some(true)),
+        (OPERATOR, None, Some(false)),
+        (OPERATOR, Some("true"), Some(true)),
+    ] {
+        let env = Vec::from_iter(variable.map(|value| ("QUORATE_COMPACT_WHEN_FULL", value)));
+        let config = load_with(line, &env).unwrap();
+        assert_eq!(config.storage.compacts_when_full, expected, "{line} {variable:?}");
+    }
+}
+
+#[test]
+fn only_a_written_false_keeps_the_alarm_of_a_member() {
+    for (line, expected) in [
+        ("", AutoDisarm::OfMembers),
+        ("--quorate-compact-when-full=false", AutoDisarm::OfMembers),
+        ("--start-dir s --join http://a:2380", AutoDisarm::OfMembers),
+        ("--quota-auto-disarm", AutoDisarm::AlsoUnknown),
+        ("--quorate-compact-when-full", AutoDisarm::AlsoUnknown),
+        ("--quorate-compact-when-full --quota-auto-disarm=false", AutoDisarm::Off),
+    ] {
+        assert_eq!(config(line).storage.auto_disarm, expected, "{line}");
+    }
+}
+
+#[test]
+fn early_compaction_shortens_only_the_default_progress_interval() {
+    for (line, expected_s) in [
+        ("", [600, 5]),
+        ("--auto-compaction-retention 1h", [600, 5]),
+        ("--quorate-compact-when-full=false", [600, 600]),
+        ("--quorate-compact-when-full", [5, 5]),
+        ("--quorate-compact-when-full --watch-progress-notify-interval=10m", [600, 600]),
+        ("--experimental-watch-progress-notify-interval=1m", [60, 60]),
+    ] {
+        let ProgressInterval { usual, after_early_compaction } =
+            config(line).monitor.watch_progress_interval;
+        assert_eq!([usual.as_secs(), after_early_compaction.as_secs()], expected_s, "{line}");
+    }
 }
 
 #[test]
@@ -689,7 +727,7 @@ fn file_overrides_only_the_flags_of_etcd() {
     let config =
         load_file("name: a\nproxy: 'off'", "--data-dir d --quota-auto-disarm", &env).unwrap();
     assert_eq!(config.member.data_dir, Path::new("a.etcd"));
-    assert!(config.storage.quota_auto_disarm);
+    assert_eq!(config.storage.auto_disarm, AutoDisarm::AlsoUnknown);
     let expected = [
         "proxy (F line 2) is no setting; correct or remove it",
         "--data-dir has no effect beside --config-file; set data-dir in F",

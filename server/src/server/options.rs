@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
-use crate::config::{AutoCompaction, Config, REQUEST_BYTES_MAX, process_memory};
+use crate::config::{AutoCompaction, AutoDisarm, Config, REQUEST_BYTES_MAX, process_memory};
 use crate::logic::consensus;
 use crate::logic::mvcc::Limits;
 use crate::logic::replica::{
@@ -136,9 +136,10 @@ pub(super) fn state_storage(config: &Config, data_dir: &DataDir) -> StateStorage
         .with_compression(compression(config))
 }
 
-/// Returns the limits of `--quorate-compact-when-full`, if the member has that setting and a quota.
+/// Returns the limits of early compaction, if the member has a quota and its settings allow early compaction.
 fn space_limits(config: &Config) -> Option<SpaceLimits> {
-    let quota_bytes = config.storage.quota_bytes.filter(|_| config.join.compacts_when_full)?;
+    let is_allowed = config.storage.compacts_when_full != Some(false);
+    let quota_bytes = config.storage.quota_bytes.filter(|_| is_allowed)?;
     Some(SpaceLimits::new(quota_bytes, config.limits.request_bytes_max as u64))
 }
 
@@ -154,7 +155,10 @@ fn replica_config(
     };
     let election = election_timeout(config);
     let batch_bytes = (config.storage.cache_bytes / FLUSH_CACHE_SHARE).max(1 << 20);
-    let auto_disarm = config.storage.quota_bytes.filter(|_| config.storage.quota_auto_disarm);
+    // Without a quota, a low disk still raises the alarm.
+    let disarm_below_bytes =
+        SpaceLimits::disarm_below_bytes(config.storage.quota_bytes.unwrap_or(u64::MAX));
+    let auto_disarm = config.storage.auto_disarm;
     let log = log_limits(process_memory::limit_bytes());
     Ok(replica::Config {
         member: setup.member.clone(),
@@ -186,7 +190,13 @@ fn replica_config(
                 interval_ticks: ticks(REVISION_COMPACTION_INTERVAL),
             },
         },
-        disarm_below_bytes: auto_disarm.map(SpaceLimits::disarm_below_bytes),
+        compact_when_full: match config.storage.compacts_when_full {
+            Some(true) => replica::CompactWhenFull::Always,
+            Some(false) => replica::CompactWhenFull::Never,
+            None => replica::CompactWhenFull::AfterClient,
+        },
+        disarm_below_bytes: (auto_disarm != AutoDisarm::Off).then_some(disarm_below_bytes),
+        disarms_unknown_alarms: auto_disarm == AutoDisarm::AlsoUnknown,
         lease: LeaseConfig {
             checkpoint_ms: raft.lease_checkpoint.then(|| millis(LEASE_CHECKPOINT_INTERVAL)),
             extend_ms: millis(election),

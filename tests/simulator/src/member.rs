@@ -353,6 +353,8 @@ impl Member {
                     connected_ticks_min: 5,
                     ..MembershipConfig::default()
                 },
+                compact_when_full: self.plan.compact_when_full(),
+                disarms_unknown_alarms: false,
                 disarm_below_bytes: self
                     .plan
                     .quota_bytes

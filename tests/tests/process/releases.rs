@@ -30,6 +30,13 @@ const RETIRED: &[&str] = &[
     "operator flag --traces-endpoint variable OTEL_EXPORTER_OTLP_ENDPOINT",
     // Release 0.8 sends the hints for traces in this field, which `peer.proto` now declares.
     "peer message RaftRequest: reserved 4",
+    // Up to release 0.8, history could stop a cluster with default settings for good.
+    "flag --quota-auto-disarm default \"false\"",
+    "flag snapshot restore --quota-auto-disarm default false",
+    "flag snapshot resume --quota-auto-disarm default false",
+    "flag --quorate-compact-when-full default \"false\"",
+    "flag snapshot restore --quorate-compact-when-full default false",
+    "flag snapshot resume --quorate-compact-when-full default false",
     // Up to release 0.8, a restore repeated revisions.
     "flag snapshot restore --bump-revision default 0",
     "flag ctl snapshot restore --bump-revision default 0",

@@ -574,11 +574,20 @@ impl Consensus {
 
     /// Returns the changes of the configuration that are in the log and not applied yet, committed or not.
     pub(crate) fn pending_conf_changes(&self) -> impl Iterator<Item = Entry> {
-        let unstable = self.node.raft.raft_log.unstable_entries();
-        let unapplied = self.node.store().unapplied().chain(unstable);
         let is_change =
             |entry: &&eraftpb::Entry| entry.get_entry_type() == EntryType::EntryConfChange;
-        unapplied.filter(is_change).map(from_raft_entry)
+        self.unapplied().filter(is_change).map(from_raft_entry)
+    }
+
+    /// Returns the commands that are in the log and not applied yet, committed or not.
+    pub(crate) fn unapplied_commands(&self) -> impl Iterator<Item = &Bytes> {
+        let normal =
+            self.unapplied().filter(|entry| entry.get_entry_type() == EntryType::EntryNormal);
+        normal.map(|entry| &entry.data)
+    }
+
+    fn unapplied(&self) -> impl Iterator<Item = &eraftpb::Entry> {
+        self.node.store().unapplied().chain(self.node.raft.raft_log.unstable_entries())
     }
 
     /// Returns whether this member leads, as far as it knows.

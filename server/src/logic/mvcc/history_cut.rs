@@ -11,9 +11,12 @@
 //! The index knows the size of each row, but it is ordered by key. So the search walks the index in steps, and adds the
 //! freed bytes up in [`BUCKETS`] equal ranges of revisions. A store may have millions of revisions of which a few hold
 //! most of the bytes. If the bucket in which the goal is reached holds too many bytes, another walk divides that bucket.
+//!
+//! A *mass deletion* is one revision that deletes many values. It may have been a mistake, which only those values can undo.
+//! So the search stops before a mass deletion, if the older history frees what writes need.
 
 use super::KeySpace;
-use super::index::ResumePosition;
+use super::index::{FreedRow, ResumePosition};
 
 /// The ranges of revisions that one walk tells apart. Three walks resolve 60 billion revisions.
 const BUCKETS: usize = if cfg!(test) { 3 } else { 4096 };
@@ -22,21 +25,51 @@ const TOLERANCE_DIVISOR: u64 = 32;
 /// The keys and rows that one step visits, about a millisecond of work.
 const STEP_ROWS: usize = if cfg!(test) { 4 } else { 10_000 };
 
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CutGoal {
+    pub(crate) wanted_bytes: u64,
+    /// The compaction passes a mass deletion only if it would otherwise free less than this.
+    pub(crate) needed_bytes: u64,
+    /// A revision is a mass deletion if the values that it deletes have at least so many bytes.
+    pub(crate) mass_deletion_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Cut {
+    pub(crate) revision: i64,
+    pub(crate) freed_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CutStep {
+    Searching,
+    Found(Cut),
+    /// The history begins with a mass deletion, and writes do not need its space.
+    Spared,
+}
+
 /// A search in progress. It is valid for as long as no compaction is scheduled or running, because new rows change
 /// nothing about the revisions that it examines.
 #[derive(Debug)]
 pub(crate) struct HistoryCut {
-    goal_bytes: u64,
+    goal: CutGoal,
     /// The compact revision when the search began.
     compacted: i64,
-    /// The result is in `first..=last`.
+    /// The result is in `first..=last`, or just before it.
     first: i64,
     last: i64,
     /// The bytes that a compaction just before `first` frees.
     earlier_bytes: u64,
-    /// The bytes that are freed in each part of `first..=last`.
-    buckets: Vec<u64>,
+    /// The parts of `first..=last`.
+    buckets: Vec<Bucket>,
     position: Option<ResumePosition>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Bucket {
+    freed_bytes: u64,
+    /// The part of `freed_bytes` in the last values of deleted keys.
+    deleted_bytes: u64,
 }
 
 impl HistoryCut {
@@ -44,13 +77,13 @@ impl HistoryCut {
     ///
     /// # Panics
     /// If the current revision is compacted already.
-    pub(crate) fn new(keys: &KeySpace, goal_bytes: u64) -> Self {
+    pub(crate) fn new(keys: &KeySpace, goal: CutGoal) -> Self {
         let compacted = keys.compact_revision();
         let first = compacted.max(0) + 1;
         let last = keys.current_revision();
         assert!(first <= last, "a compaction advances by at least one revision");
-        let buckets = vec![0; BUCKETS];
-        Self { goal_bytes, compacted, first, last, earlier_bytes: 0, buckets, position: None }
+        let buckets = vec![Bucket::default(); BUCKETS];
+        Self { goal, compacted, first, last, earlier_bytes: 0, buckets, position: None }
     }
 
     /// Returns whether a compaction has been scheduled since the search began.
@@ -58,8 +91,8 @@ impl HistoryCut {
         keys.compact_revision() != self.compacted
     }
 
-    /// Does one step. The last step returns the revision, which is the newest one if no compaction reaches the goal.
-    pub(crate) fn step(&mut self, keys: &KeySpace) -> Option<i64> {
+    /// Does one step. The result is the newest revision if no compaction reaches the goal.
+    pub(crate) fn step(&mut self, keys: &KeySpace) -> CutStep {
         let width = self.bucket_width();
         let first = self.first;
         let mut earlier_bytes = 0;
@@ -68,34 +101,49 @@ impl HistoryCut {
             self.position.as_ref(),
             keys.bounds().step(STEP_ROWS),
             self.compacted..=self.last,
-            &mut |freed_at, bytes| match freed_at - first {
+            &mut |FreedRow { main, bytes, is_deleted_value }| match main - first {
                 ..0 => earlier_bytes += bytes,
-                offset => buckets[(offset / width) as usize] += bytes,
+                offset => {
+                    let bucket = &mut buckets[(offset / width) as usize];
+                    bucket.freed_bytes += bytes;
+                    bucket.deleted_bytes += if is_deleted_value { bytes } else { 0 };
+                }
             },
         );
         self.earlier_bytes += earlier_bytes;
-        if self.position.is_some() { None } else { self.narrow() }
+        if self.position.is_some() { CutStep::Searching } else { self.narrow() }
     }
 
-    /// Ends a walk. Returns the result if the bucket that reaches the goal is small enough, or else prepares its division.
-    fn narrow(&mut self) -> Option<i64> {
+    /// Ends a walk. Returns the result if the bucket that contains it is small enough, or else prepares its division.
+    fn narrow(&mut self) -> CutStep {
+        let CutGoal { wanted_bytes, needed_bytes, mass_deletion_bytes } = self.goal;
         let width = self.bucket_width();
         let mut freed_bytes = self.earlier_bytes;
-        let Some(reached) = self.buckets.iter().position(|bytes| {
-            freed_bytes += bytes;
-            freed_bytes >= self.goal_bytes
-        }) else {
-            return Some(self.last);
-        };
-        self.first += reached as i64 * width;
-        self.last = self.last.min(self.first + width - 1);
-        let is_close = freed_bytes - self.goal_bytes <= self.goal_bytes / TOLERANCE_DIVISOR;
-        if is_close || self.first == self.last {
-            return Some(self.last);
+        for (at, bucket) in self.buckets.iter().enumerate() {
+            let first = self.first + at as i64 * width;
+            let last = self.last.min(first + width - 1);
+            let before_bytes = freed_bytes;
+            freed_bytes += bucket.freed_bytes;
+
+            let is_mass = bucket.deleted_bytes >= mass_deletion_bytes;
+            if is_mass && first == last && before_bytes >= needed_bytes {
+                let cut = Cut { revision: first - 1, freed_bytes: before_bytes };
+                return if before_bytes == 0 { CutStep::Spared } else { CutStep::Found(cut) };
+            }
+            let may_stop_inside = is_mass && first < last && freed_bytes >= needed_bytes;
+            if !may_stop_inside {
+                let Some(excess_bytes) = freed_bytes.checked_sub(wanted_bytes) else { continue };
+                if excess_bytes <= wanted_bytes / TOLERANCE_DIVISOR || first == last {
+                    return CutStep::Found(Cut { revision: last, freed_bytes });
+                }
+            }
+            self.first = first;
+            self.last = last;
+            self.earlier_bytes = 0;
+            self.buckets.fill(Bucket::default());
+            return CutStep::Searching;
         }
-        self.earlier_bytes = 0;
-        self.buckets.fill(0);
-        None
+        CutStep::Found(Cut { revision: self.last, freed_bytes })
     }
 
     fn bucket_width(&self) -> i64 {

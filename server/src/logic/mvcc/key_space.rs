@@ -171,6 +171,14 @@ impl KeySpace {
         self.compaction.revision()
     }
 
+    /// Returns whether the store was compacted at a revision that a write has made.
+    ///
+    /// A compaction keeps the rows of its own revision. The bump of a restore or of a survivor compacts at a revision
+    /// without any.
+    pub(crate) fn has_real_compaction(&self) -> bool {
+        self.compact_revision() > 0 && self.index.has_row_at(self.compact_revision())
+    }
+
     /// Returns the last compaction whose deletions are all flushed, or -1.
     pub fn finished_compaction(&self) -> i64 {
         self.compaction.finished()

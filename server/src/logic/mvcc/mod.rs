@@ -73,7 +73,7 @@ mod write;
 
 pub use compare::CompareRead;
 pub(crate) use digest::{Digest, Mutation};
-pub(crate) use history_cut::HistoryCut;
+pub(crate) use history_cut::{Cut, CutGoal, CutStep, HistoryCut};
 pub use index::IndexChunkError;
 pub(crate) use index::{KeyRows, RowSize};
 pub(crate) use index_file::IndexedRow;

@@ -133,7 +133,7 @@ impl Replica {
     fn apply_command(&mut self, entry: Entry, effects: &mut Vec<Effect>) -> Result<u64, Fatal> {
         let request = Request::decode(entry.data)
             .map_err(|source| FatalError::Command { index: entry.index, source })?;
-        let before = self.before_apply(&request.command);
+        let before = self.before_apply(&request);
         let mut keys = self.view.write();
         let applied = self.machine.apply(request, &mut keys, self.rows.as_ref());
         let unflushed_bytes = keys.unflushed_bytes();

@@ -215,8 +215,10 @@ impl Replica {
         let oldest_pin = self.view.oldest_pin();
         let finished = keys.compact_step(self.view.bounds().step(COMPACT_STEP_KEYS), oldest_pin);
         drop(keys);
-        if finished.is_some() {
-            self.renew_reserve();
+        if finished.is_some()
+            && let Some(early) = &mut self.early
+        {
+            early.renew_reserve();
         }
         if finished.is_some() && !self.pending.compactions.is_empty() {
             self.flushing.request();

@@ -203,8 +203,8 @@ impl Replica {
             self.leadership.lagging.hold = None;
             return;
         }
-        // With early compaction, writes wait for the transfer instead of failing, and that module ends it.
-        space.quota_bytes = space.quota_bytes.filter(|_| self.no_space.early.is_none());
+        // With early compaction, writes go on beyond the quota, and that module ends the transfer.
+        space.quota_bytes = space.quota_bytes.filter(|_| !self.may_compact_early());
         let store_bytes = self.sizes().total_bytes;
         let hold = self.leadership.lagging.hold.get_or_insert_with(|| Hold::new(store_bytes));
         if hold.is_harmful(store_bytes, space) {

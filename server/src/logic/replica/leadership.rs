@@ -82,6 +82,10 @@ impl Leadership {
         self.disks.peers().any(|(_, report)| report.is_slow())
     }
 
+    pub(super) fn has_low_peer(&self) -> bool {
+        self.disks.peers().any(|(_, report)| report.is_low)
+    }
+
     pub(super) fn connected_peers(&self) -> impl Iterator<Item = u64> {
         self.connected.keys().copied()
     }

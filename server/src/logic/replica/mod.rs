@@ -41,6 +41,7 @@ mod proposals;
 mod reads;
 mod ready;
 mod room;
+mod space;
 mod survival;
 #[cfg(test)]
 mod tests;
@@ -58,6 +59,7 @@ use crate::logic::state_machine::{Alarm, FatalError, Member, Restored, StateMach
 use apply::Progress;
 use compaction::CompactionWaits;
 use divergence::Divergence;
+use early_compaction::EarlyCompactor;
 use flushing::Flushing;
 use leadership::Leadership;
 use leases::Leases;
@@ -89,6 +91,7 @@ pub(crate) use proposals::{Observer, Proposer};
 #[doc(hidden)]
 pub use room::SpaceLimits;
 pub(crate) use room::{Relief, Room, Ruling};
+pub use space::CompactWhenFull;
 pub use survival::{
     LeaveRequest, PeerData, PeerRound, PeerState, Stamp, SurvivorProcess, SurvivorWait, Verdict,
     rejoin_patience,
@@ -107,9 +110,12 @@ pub struct Config {
     pub request_ticks: u64,
     pub flush: FlushLimits,
     pub auto_compaction: AutoCompaction,
-    /// This member disarms its NOSPACE alarm when its data is smaller than this. With `None`, an operator has
-    /// to do so, as in etcd.
+    pub compact_when_full: CompactWhenFull,
+    /// As a leader, this member disarms the NOSPACE alarms of members when its data is smaller than this. With `None`, an
+    /// operator has to do so, as in etcd.
     pub disarm_below_bytes: Option<u64>,
+    /// It also disarms each NOSPACE alarm that etcd or release 0.8 has stored, although a client may have raised it.
+    pub disarms_unknown_alarms: bool,
     pub lease: LeaseConfig,
     pub membership: MembershipConfig,
     pub divergence_check: DivergenceCheck,
@@ -186,6 +192,8 @@ pub struct Replica {
     flushing: Flushing,
     leadership: Leadership,
     no_space: NoSpaceAlarm,
+    /// `None` without a quota, or if the settings forbid early compaction.
+    early: Option<EarlyCompactor>,
     divergence: Divergence,
 }
 
@@ -212,6 +220,7 @@ impl Replica {
         let applied_index = log.applied_index;
         // The recovery has restored leases and attached keys, which no entry did.
         stored.machine.take_digest();
+        stored.machine.infer_past_compactions(|| view.read().has_real_compaction());
         let divergence = Divergence::new(&config, stored.lineage, &log, stored.meta.applied_term);
         Ok(Self {
             now_tick: 0,
@@ -231,7 +240,12 @@ impl Replica {
             leases: Leases::new(config.lease, view.bounds()),
             flushing: Flushing::new(config.flush, generation, applied_index),
             leadership: Leadership::new(config.auto_compaction),
-            no_space: NoSpaceAlarm::new(config.member.id, config.disarm_below_bytes),
+            no_space: NoSpaceAlarm::new(
+                config.member.id,
+                config.disarm_below_bytes,
+                config.disarms_unknown_alarms,
+            ),
+            early: None,
             divergence,
             view,
             rows,
@@ -301,7 +315,7 @@ impl Replica {
     /// The order of the steps matters:
     ///
     /// 1. Log the ID of a new term. Publish the attributes of this member, so that they are in the batch of step 2. Propose a change of the
-    ///    member list, which raft takes alone.
+    ///    member list, which raft takes alone. Disarm NOSPACE before any client's command of this turn.
     /// 2. Propose everything else as one batch, so that one sync covers it.
     /// 3. Ask the leader for a read index, so that the question leaves with step 4. On a cluster of one
     ///    member, step 4 already has the answer.
@@ -323,6 +337,7 @@ impl Replica {
         self.log_term_id();
         self.publish_attributes();
         self.propose_member_changes(effects);
+        self.disarm_no_space();
         self.send_proposals(effects);
         self.pending.reads.start_round(self.now_tick, &mut self.consensus);
         self.take_ready(effects);
@@ -342,7 +357,8 @@ impl Replica {
     pub fn has_work(&self) -> bool {
         let can_apply = !self.progress.is_idle() && !self.is_apply_paused();
         let can_free_memory = self.view.compaction_runnable() || self.view.is_evictable();
-        can_apply || self.leases.has_work() || can_free_memory || self.has_early_work()
+        let has_early_work = self.early.as_ref().is_some_and(EarlyCompactor::has_work);
+        can_apply || self.leases.has_work() || can_free_memory || has_early_work
     }
 
     /// Returns whether a new linearizable read would only wait, because earlier reads wait for the leader's answer.
@@ -429,13 +445,8 @@ impl Replica {
         if self.no_space.has_waiting() {
             self.raise_no_space();
         }
-        if self.no_space.is_disarm_check_due(elapsed_ms) && self.consensus.is_leader() {
-            let used_bytes =
-                self.room().map_or(self.sizes().in_use_bytes, |room| room.fill.used_bytes);
-            for disarm in self.no_space.disarm(used_bytes, &self.machine) {
-                self.pending.proposals.add_internal(disarm);
-            }
-        }
+        let used_bytes = self.room().map_or(self.sizes().in_use_bytes, |room| room.fill.used_bytes);
+        self.no_space.tick(elapsed_ms, used_bytes, &self.machine);
         self.auto_compact(effects);
     }
 

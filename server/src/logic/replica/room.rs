@@ -1,4 +1,4 @@
-//! The thresholds of `--quorate-compact-when-full`, and the rule by which a write goes on, waits or is refused.
+//! The thresholds of early compaction, and the rule by which a write goes on, waits or is refused.
 //!
 //! The promise: while live data is below 85 % of the quota, no write fails for lack of space.
 //!
@@ -12,6 +12,8 @@
 //! A compaction is worth its cost only if history is at least 5 % of the quota. That holds for each store that is at 90 %
 //! with less than 85 % of live data, and for each store that is full with less than 95 %.
 //!
+//! These shares leave out tombstones. While a state transfer delays the compaction, writes wait only from 150 % on.
+//!
 //! # The reserve for small writes
 //!
 //! The last 5 % are kept for small writes, such as the Lease objects of Kubernetes. The size of the store alone cannot
@@ -19,12 +21,20 @@
 //! writes again, which that member must apply too. So each member counts the small writes that it applies beyond 95 %, and
 //! admits small writes until they have used up the reserve, whatever the size of its store.
 
+use crate::logic::mvcc::CutGoal;
+
 /// The store is compacted from this share of the quota on, in percent.
 const COMPACT_PERCENT: u64 = 90;
-/// With `--quota-auto-disarm`, the leader disarms NOSPACE below this share.
+/// The leader disarms the NOSPACE alarm of a member below this share.
 const DISARM_PERCENT: u64 = 90;
 /// Large writes wait for a compaction from this share on.
 const LARGE_WRITES_PERCENT: u64 = 95;
+/// Writes wait for a state transfer from this share on, and the leader then ends that transfer.
+const TRANSFER_PERCENT: u64 = 150;
+/// A revision that deletes values of this share is a mass deletion.
+const MASS_DELETION_PERCENT: u64 = 5;
+/// A store that is nearly full with its tombstones is compacted once writes have added this share.
+const CHURN_PERCENT: u64 = 2;
 /// Less history than this share is not worth a compaction.
 const HISTORY_PERCENT_MIN: u64 = 5;
 /// Below this share of live data, no write is refused unless it is larger than the quota itself.
@@ -62,7 +72,7 @@ pub(crate) struct Fill {
 /// The prospect of an early compaction, for a write that does not fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Relief {
-    /// No compaction is due yet, but one will follow when history has grown.
+    /// No compaction is due yet, but one will follow when writes have added to the store.
     Later,
     /// A compaction is due or running.
     Coming,
@@ -80,6 +90,9 @@ pub(crate) struct Room {
     pub(crate) is_compacting: bool,
     /// A state transfer delays that compaction, for which it has no time limit.
     pub(crate) awaits_transfer: bool,
+    /// A state transfer delays a compaction on this member or on its leader, and the disks have room. The transfer may
+    /// take minutes, and ending it at once would let no member join a busy cluster. So writes go on beyond the quota.
+    pub(crate) may_exceed_quota: bool,
     /// Small writes have not used up their reserve.
     pub(crate) has_reserve: bool,
     /// The NOSPACE alarm is raised.
@@ -121,6 +134,11 @@ impl SpaceLimits {
         self.share(LARGE_WRITES_PERCENT)
     }
 
+    /// Returns the size from which large writes wait, and small ones use their reserve.
+    pub(super) fn wait_bytes(&self, may_exceed_quota: bool) -> u64 {
+        if may_exceed_quota { self.share(TRANSFER_PERCENT) } else { self.large_writes_bytes() }
+    }
+
     pub(super) fn reserve_bytes(&self) -> u64 {
         self.quota_bytes - self.large_writes_bytes()
     }
@@ -144,7 +162,18 @@ impl SpaceLimits {
         fill.used_bytes >= self.compact_bytes() && has_history
     }
 
-    /// Returns the bytes that a compaction must free: half of the history.
+    /// Returns whether a store is nearly full with its tombstones, and writes have added enough `late_bytes` since.
+    pub(super) fn is_churning(&self, fill: Fill, late_bytes: u64) -> bool {
+        self.needs_compaction(fill) && late_bytes >= self.share(CHURN_PERCENT).max(1)
+    }
+
+    /// Returns what the next compaction should free, if writes need `needed_bytes`.
+    pub(super) fn goal(&self, fill: Fill, needed_bytes: u64) -> CutGoal {
+        let mass_deletion_bytes = self.share(MASS_DELETION_PERCENT).max(1);
+        CutGoal { wanted_bytes: self.goal_bytes(fill), needed_bytes, mass_deletion_bytes }
+    }
+
+    /// Returns the bytes that a compaction should free: half of the history.
     ///
     /// If the store would need another compaction right afterwards, this one takes the next half too. Each compaction
     /// waits until the one before it has deleted its rows from the disk, and a stopped cluster should not wait for that.
@@ -192,10 +221,13 @@ impl Room {
 
         let is_small = limits.is_small(write_bytes);
         let landed_bytes = self.fill.used_bytes + flying_bytes + write_bytes;
+        let is_below_wait =
+            self.fill.used_bytes + flying_bytes < limits.wait_bytes(self.may_exceed_quota);
         let frees_soon = self.is_compacting && !self.awaits_transfer;
         let may_go = match self.relief {
             Relief::Never if !fits && !frees_soon => return Ruling::Refuse,
             Relief::Never => fits,
+            Relief::Coming if self.may_exceed_quota && is_below_wait => true,
             Relief::Coming if is_small => fits || self.has_reserve,
             Relief::Coming => landed_bytes <= limits.large_writes_bytes(),
             // No compaction comes before the store has grown, so even a write that is larger than the free space must go.
@@ -204,15 +236,12 @@ impl Room {
         if may_go { Ruling::Admit } else { Ruling::Wait }
     }
 
-    /// Returns whether a small write may have to wait.
-    pub(super) fn holds_small_writes(&self) -> bool {
-        self.judge(self.limits.small_write_bytes, 0) != Ruling::Admit
-    }
-
     /// Returns whether the largest write would have to wait.
     pub(super) fn holds_large_writes(&self) -> bool {
+        // Beyond the quota, the size of a write does not matter.
+        let write_bytes = if self.may_exceed_quota { 1 } else { self.limits.request_bytes_max };
         let is_near =
-            self.fill.used_bytes + self.limits.request_bytes_max > self.limits.large_writes_bytes();
+            self.fill.used_bytes + write_bytes > self.limits.wait_bytes(self.may_exceed_quota);
         self.relief == Relief::Coming && is_near
     }
 }
@@ -231,6 +260,7 @@ mod tests {
             relief,
             is_compacting: false,
             awaits_transfer: false,
+            may_exceed_quota: false,
             is_corrupt: false,
             has_reserve: true,
             has_alarm: false,

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::command::{AlarmAction, Command, CommandError, Request};
 use super::flush::{Table, TableRow};
 use super::membership::MembershipError;
+use super::origins::{PastCompactions, Raiser};
 use super::records::{Alarm, AlarmKind, Member, encode_lease};
 use crate::logic::auth::{AuthError, AuthStore, SharedAuth};
 use crate::logic::lease::{Grant, LeaseError, Lessor};
@@ -81,6 +82,10 @@ pub struct StateMachine {
     pub(super) members: BTreeMap<u64, Member>,
     pub(super) removed: BTreeSet<u64>,
     pub(super) alarms: BTreeSet<Alarm>,
+    /// Of those NOSPACE alarms whose raiser is known.
+    pub(super) raisers: BTreeMap<Alarm, Raiser>,
+    /// `None` in a store of etcd or of release 0.8, until the replica has judged it.
+    pub(super) past_compactions: Option<PastCompactions>,
     pub(super) cluster_version: Option<String>,
     pub(super) lessor: Lessor,
     pub(super) auth: Arc<AuthStore>,
@@ -240,7 +245,12 @@ impl StateMachine {
             Command::DeleteRange(delete) => Ok(Response::Kv(key_space.delete_range(&delete))),
             Command::Txn(txn) => kv(key_space.txn(&txn, &|id| lessor.contains(id), rows)?),
             Command::Compact { revision } => match key_space.compact(revision) {
-                Ok(()) => Ok(Response::Compacted { revision: key_space.current_revision() }),
+                Ok(()) => {
+                    if by != 0 {
+                        self.note_client_compaction();
+                    }
+                    Ok(Response::Compacted { revision: key_space.current_revision() })
+                }
                 Err(refusal) => Err(refusal.into()),
             },
             Command::LeaseGrant { id, ttl_s } => {
@@ -257,7 +267,7 @@ impl StateMachine {
                 }
                 Ok(Response::Done)
             }
-            Command::Alarm(action) => Ok(Response::Alarms(self.alarm(action))),
+            Command::Alarm(action) => Ok(Response::Alarms(self.alarm(action, by))),
             Command::Auth(change) => {
                 self.change_auth(&change).map(|()| Response::Done).map_err(ApplyError::from)
             }
@@ -292,7 +302,7 @@ impl StateMachine {
         Ok(Response::Lease { revision: key_space.delete_revoked(keys.into_iter()) })
     }
 
-    fn alarm(&mut self, action: AlarmAction) -> Vec<Alarm> {
+    fn alarm(&mut self, action: AlarmAction, request_id: u64) -> Vec<Alarm> {
         match action {
             AlarmAction::Get(kind) => self
                 .alarms
@@ -301,15 +311,14 @@ impl StateMachine {
                 .copied()
                 .collect(),
             AlarmAction::Activate(alarm) => {
-                if self.alarms.insert(alarm) {
-                    self.mark(Table::Alarms, alarm.encode(), Some(Bytes::new()));
-                }
+                self.raise(alarm, Raiser::of_request(request_id));
                 vec![alarm]
             }
             AlarmAction::Deactivate(alarm) => {
                 if !self.alarms.remove(&alarm) {
                     return Vec::new();
                 }
+                self.raisers.remove(&alarm);
                 self.mark(Table::Alarms, alarm.encode(), None);
                 vec![alarm]
             }
@@ -346,11 +355,11 @@ mod tests {
         for (kind, expected) in kinds.into_iter().zip([[true, false], [false, true]]) {
             let members = [0, 5, u64::MAX];
             let alarms = members.map(|member_id| Alarm { kind, member_id });
-            alarms.iter().for_each(|alarm| drop(machine.alarm(AlarmAction::Activate(*alarm))));
+            alarms.iter().for_each(|alarm| drop(machine.alarm(AlarmAction::Activate(*alarm), 0)));
             for alarm in alarms {
                 assert_eq!(raised(&machine), expected);
                 assert!(machine.has_alarm(alarm));
-                machine.alarm(AlarmAction::Deactivate(alarm));
+                machine.alarm(AlarmAction::Deactivate(alarm), 0);
                 assert!(!machine.has_alarm(alarm));
             }
             assert_eq!(raised(&machine), [false, false]);
@@ -361,7 +370,7 @@ mod tests {
     fn no_space_alarm_refuses_puts_until_disarmed() {
         let mut machine = StateMachine::default();
         let alarm = Alarm { member_id: 1, kind: AlarmKind::NoSpace };
-        assert_eq!(machine.alarm(AlarmAction::Activate(alarm)), [alarm]);
+        assert_eq!(machine.alarm(AlarmAction::Activate(alarm), 0), [alarm]);
         let put = Command::Put(crate::logic::mvcc::Put {
             key: "k".into(),
             value: Some("v".into()),
@@ -370,10 +379,10 @@ mod tests {
         });
         assert_eq!(machine.refusal(&put), Some(ApplyError::NoSpace));
         assert_eq!(machine.refusal(&Command::Compact { revision: 1 }), None);
-        assert_eq!(machine.alarm(AlarmAction::Get(None)), [alarm]);
-        assert_eq!(machine.alarm(AlarmAction::Get(Some(AlarmKind::Corrupt))), []);
-        assert_eq!(machine.alarm(AlarmAction::Deactivate(alarm)), [alarm]);
-        assert_eq!(machine.alarm(AlarmAction::Deactivate(alarm)), []);
+        assert_eq!(machine.alarm(AlarmAction::Get(None), 0), [alarm]);
+        assert_eq!(machine.alarm(AlarmAction::Get(Some(AlarmKind::Corrupt)), 0), []);
+        assert_eq!(machine.alarm(AlarmAction::Deactivate(alarm), 0), [alarm]);
+        assert_eq!(machine.alarm(AlarmAction::Deactivate(alarm), 0), []);
         assert_eq!(machine.refusal(&put), None);
     }
 }

@@ -25,13 +25,13 @@ pub struct FlushBatch {
 /// The tables of the state store, except for the rows of the key space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Table {
-    /// Single records: [`MetaRecords`](super::MetaRecords) and the cluster version.
+    /// Single records: [`MetaRecords`](super::MetaRecords), the cluster version and the past compactions.
     Meta,
     /// By member ID.
     Members,
     /// By member ID, without data.
     RemovedMembers,
-    /// The raised alarms, without data.
+    /// The raised alarms, each with its [`Raiser`](super::Raiser) if that is known.
     Alarms,
     /// By lease ID.
     Leases,

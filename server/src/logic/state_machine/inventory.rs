@@ -1,5 +1,6 @@
 //! A copy of all records at one moment, for backups and state snapshots.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -7,6 +8,7 @@ use bytes::Bytes;
 use super::apply::{CLUSTER_VERSION, StateMachine};
 use super::flush::{Table, TableRow};
 use super::membership::id_key;
+use super::origins::{PAST_COMPACTIONS, PastCompactions, Raiser};
 use super::records::{Alarm, Member, encode_lease};
 use super::restore::MetaRecords;
 use crate::logic::auth::AuthStore;
@@ -28,6 +30,10 @@ pub struct Inventory {
     pub removed: Vec<u64>,
     /// Ascending by kind and member.
     pub alarms: Vec<Alarm>,
+    /// Of those NOSPACE alarms whose raiser is known.
+    pub raisers: BTreeMap<Alarm, Raiser>,
+    /// `None` in a store of etcd.
+    pub past_compactions: Option<PastCompactions>,
     /// In any order. Sorting a million leases would delay the next entry.
     pub leases: Vec<Lease>,
     /// The API version that all members support.
@@ -46,6 +52,8 @@ impl StateMachine {
             members: self.members.values().cloned().collect(),
             removed: self.removed.iter().copied().collect(),
             alarms: self.alarms.iter().copied().collect(),
+            raisers: self.raisers.clone(),
+            past_compactions: self.past_compactions,
             leases: self.lessor().leases().collect(),
             cluster_version: self.cluster_version.clone(),
             auth: self.auth.clone(),
@@ -69,12 +77,18 @@ impl Inventory {
         if let Some(version) = &self.cluster_version {
             rows.push(row(Table::Meta, CLUSTER_VERSION, version.clone().into()));
         }
+        if let Some(past) = self.past_compactions {
+            rows.push(row(Table::Meta, PAST_COMPACTIONS, past.encode()));
+        }
         let members = self.members.iter();
         rows.extend(members.map(|member| row(Table::Members, id_key(member.id), member.encode())));
         let removed = self.removed.iter();
         rows.extend(removed.map(|&id| row(Table::RemovedMembers, id_key(id), Bytes::new())));
         let alarms = self.alarms.iter();
-        rows.extend(alarms.map(|alarm| row(Table::Alarms, alarm.encode(), Bytes::new())));
+        rows.extend(alarms.map(|alarm| {
+            let raiser = self.raisers.get(alarm).copied();
+            row(Table::Alarms, alarm.encode(), raiser.map_or_else(Bytes::new, Raiser::encode))
+        }));
         let leases = self.leases.iter();
         rows.extend(leases.map(|&lease| {
             let key = Bytes::copy_from_slice(&lease.id.to_be_bytes());

@@ -20,6 +20,7 @@ pub mod internal;
 mod inventory;
 mod lineage;
 mod membership;
+mod origins;
 mod records;
 mod restore;
 
@@ -33,5 +34,6 @@ pub use flush::{FlushBatch, Table, TableRow};
 pub use inventory::Inventory;
 pub use lineage::{Lineage, LineageRecord, StateCopy, TermId};
 pub use membership::{ConfChange, ConfChangeKind, MembershipError};
+pub use origins::{PastCompactions, Raiser};
 pub use records::{Alarm, AlarmKind, Member, encode_lease};
 pub use restore::{MetaRecords, RestoreError, Restored};

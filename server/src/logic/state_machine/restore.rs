@@ -7,6 +7,7 @@ use quorate_proto::{etcdserverpb, raftpb};
 use super::apply::{CLUSTER_VERSION, StateMachine};
 use super::flush::{Table, TableRow};
 use super::lineage::{LINEAGE, LineageRecord};
+use super::origins::{PAST_COMPACTIONS, PastCompactions, Raiser};
 use super::records::{Alarm, Member, decode_lease};
 use crate::logic::auth::AuthStore;
 use crate::logic::consensus::ConfState;
@@ -131,7 +132,9 @@ impl Restored {
                 self.machine.removed.insert(u64::from_be_bytes(key.try_into().ok()?));
             }
             Table::Alarms => {
-                self.machine.alarms.insert(Alarm::decode(key)?);
+                let alarm = Alarm::decode(key)?;
+                self.machine.alarms.insert(alarm);
+                self.machine.raisers.extend(Raiser::decode(value).map(|raiser| (alarm, raiser)));
             }
             Table::Leases => self.machine.lessor.restore(decode_lease(value)?),
             Table::Meta => self.take_meta(key, value)?,
@@ -159,6 +162,9 @@ impl Restored {
                 self.meta.compact_finished = i64::from_be_bytes(value.try_into().ok()?);
             }
             LINEAGE => self.lineage = LineageRecord::decode(value)?,
+            _ if key == PAST_COMPACTIONS => {
+                self.machine.past_compactions = Some(PastCompactions::decode(value)?);
+            }
             _ if key == CLUSTER_VERSION => {
                 self.machine.cluster_version = Some(String::from_utf8(value.to_vec()).ok()?);
             }

@@ -30,6 +30,7 @@ use super::context::Context;
 use super::errors::{Refusal, reply_too_large};
 use super::large_revision::{self, Pieces};
 use super::watch_turns::Turns;
+use crate::config::ProgressInterval;
 use crate::logic::auth::{Access, AuthStore, Rights};
 use crate::logic::mvcc::{KeyRange, RangeEnd, Rows, RowsError};
 use crate::logic::watch::{
@@ -89,8 +90,11 @@ pub(crate) struct WatchStream {
 
 /// Times the progress notifications of a stream.
 struct ProgressTimer {
-    interval: Duration,
-    /// Set once a watcher wants progress notifications.
+    interval: ProgressInterval,
+    /// The time since the last notification, without the jitter.
+    elapsed: Duration,
+    /// Set once a watcher wants progress notifications. It has the shorter interval, so that a stream which is older than
+    /// the first early compaction switches to that interval too.
     ticks: Option<Interval>,
 }
 
@@ -107,7 +111,11 @@ impl WatchStream {
             caller,
             id,
             requests: None,
-            progress: ProgressTimer { interval: Duration::MAX, ticks: None },
+            progress: ProgressTimer {
+                interval: ProgressInterval::fixed(Duration::MAX),
+                elapsed: Duration::ZERO,
+                ticks: None,
+            },
             scan: None,
             step: None,
             unsent: VecDeque::new(),
@@ -121,7 +129,7 @@ impl WatchStream {
         context: Context,
         caller: Caller,
         requests: Requests,
-        progress_interval: Duration,
+        progress_interval: ProgressInterval,
     ) -> Self {
         let id = hub(context.handle()).open_for_large(client_name(&caller));
         let mut stream = Self::new(context, caller, id);
@@ -412,7 +420,8 @@ impl WatchStream {
 
     fn start_progress(&mut self) {
         let jitter_percent = u32::try_from(self.id.number() % (JITTER_PERCENT + 1)).unwrap_or(0);
-        let period = self.progress.interval + self.progress.interval * jitter_percent / 100;
+        let shorter = self.progress.interval.after_early_compaction;
+        let period = shorter + shorter * jitter_percent / 100;
         self.progress.ticks.get_or_insert_with(|| {
             let mut interval = tokio::time::interval_at(Instant::now() + period, period);
             interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -421,9 +430,16 @@ impl WatchStream {
     }
 
     fn poll_progress(&mut self, cx: &mut TaskContext<'_>) {
-        let Some(progress) = &mut self.progress.ticks else { return };
-        while progress.poll_tick(cx).is_ready() {
-            hub(self.context.handle()).notify_progress(self.id);
+        let ProgressTimer { interval, elapsed, ticks: Some(ticks) } = &mut self.progress else {
+            return;
+        };
+        let handle = self.context.handle();
+        while ticks.poll_tick(cx).is_ready() {
+            *elapsed += interval.after_early_compaction;
+            if *elapsed >= interval.usual || handle.has_compacted_early() {
+                *elapsed = Duration::ZERO;
+                hub(handle).notify_progress(self.id);
+            }
         }
     }
 }

@@ -29,7 +29,7 @@ use tower::util::BoxCloneSyncService;
 use super::body::{CallRecord, ReplyBody, until, until_boundary};
 use super::request_body::{RequestBody, Source};
 use super::{cut_off, gzip, headers, large_reply, watch};
-use crate::config::{AuthConfig, LimitConfig};
+use crate::config::{AuthConfig, LimitConfig, ProgressInterval};
 use crate::member::api::auth::AuthService;
 use crate::member::api::caller::{self, requires_leader};
 use crate::member::api::cluster::ClusterService;
@@ -55,8 +55,7 @@ const SINGLE_RENEWAL: Duration = Duration::from_millis(500);
 pub struct CallTimes {
     /// A unary call, a `RangeStream` or a lease renewal that takes longer is logged.
     pub slow: Duration,
-    /// The time between two progress notifications to a watcher.
-    pub progress_interval: Duration,
+    pub progress_interval: ProgressInterval,
 }
 
 /// All gRPC services of one member.
@@ -401,7 +400,10 @@ mod tests {
     async fn method_without_metrics_is_not_served() {
         let metrics = Arc::new(Metrics::new(&crate::member::api::METHODS, false));
         let limits = LimitConfig { txn_ops_max: 1, request_bytes_max: 1 };
-        let times = CallTimes { slow: Duration::MAX, progress_interval: Duration::MAX };
+        let times = CallTimes {
+            slow: Duration::MAX,
+            progress_interval: ProgressInterval::fixed(Duration::MAX),
+        };
         let request = Request::post("/quorate.insight.v1.Insight/Usage")
             .header("content-type", "application/grpc")
             .body(Source::Translated(Body::empty()));

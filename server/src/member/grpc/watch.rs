@@ -2,7 +2,6 @@
 
 use std::pin::Pin;
 use std::task::{Context as TaskContext, Poll, ready};
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http::header::CONTENT_TYPE;
@@ -16,6 +15,7 @@ use tonic::Status;
 
 use super::body::trailers;
 use super::request_body::RequestBody;
+use crate::config::ProgressInterval;
 use crate::member::api::caller::Caller;
 use crate::member::api::context::Context;
 use crate::member::api::errors::Refusal;
@@ -37,7 +37,7 @@ impl EndOfWatch {
 pub(super) fn answer(
     context: Context,
     request: Request<RequestBody>,
-    progress_interval: Duration,
+    progress_interval: ProgressInterval,
 ) -> Response<tonic::body::Body> {
     let (mut head, body) = request.into_parts();
     let caller = Caller::take(&mut head.extensions, &head.headers);

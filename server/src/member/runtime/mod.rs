@@ -93,7 +93,7 @@ pub struct Options {
 /// The released [`Options`], and the settings for which that type cannot gain a field.
 pub(crate) struct AllOptions {
     pub(crate) released: Options,
-    /// Set with `--quorate-compact-when-full`, if the store has a quota.
+    /// Set if the store has a quota, and the settings allow early compaction.
     pub(crate) space_limits: Option<SpaceLimits>,
     /// The most times by which the batches of a large store may exceed their configured size.
     pub(crate) flush_scale_max: u64,
@@ -245,7 +245,7 @@ pub struct Core {
 }
 
 impl Core {
-    /// Turns on `--quorate-compact-when-full`. Public for the simulator.
+    /// Sets the limits of early compaction. Public for the simulator.
     #[doc(hidden)]
     pub fn compact_when_full(&mut self, limits: SpaceLimits) {
         self.replica.compact_when_full(limits);

@@ -305,7 +305,7 @@ impl<B: BackgroundWork> Owner<B> {
         self.handle.traced_entries().expire();
         self.replica.pause_leases(self.handle.takes_no_renewals());
         self.replica.handle(Event::Tick { elapsed_ms }, &mut self.effects)?;
-        self.replica.tick_room(elapsed_ms, self.handle.tick_room(elapsed_ms));
+        self.replica.tick_room(self.handle.tick_room(elapsed_ms));
         self.replica.tick_kept_log(self.handle.space_left(), &mut self.effects);
         self.replica.tick_divergence()?;
         self.handle.publish_divergence(self.replica.divergence_status());

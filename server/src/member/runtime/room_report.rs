@@ -1,4 +1,4 @@
-//! Tells the waiting writes, the metrics and the logs what `--quorate-compact-when-full` has found and done.
+//! Tells the waiting writes, the metrics and the logs what early compaction has found and done.
 
 use crate::logic::replica::{EarlyCompaction, Replica};
 use crate::member::runtime::handle::Handle;
@@ -7,10 +7,11 @@ use crate::member::runtime::handle::Handle;
 pub(super) fn publish(replica: &mut Replica, handle: &Handle) {
     let room = replica.room();
     handle.publish_room(room, replica.live_bytes());
+    handle.publish_short_history(replica.has_compacted_early());
     let Some(room) = room else { return };
     let quota_bytes = room.limits.quota_bytes;
 
-    if let Some(EarlyCompaction { revision, fill }) = replica.take_early_compaction() {
+    if let Some(EarlyCompaction { revision, fill, .. }) = replica.take_early_compaction() {
         handle.count_early_compaction();
         tracing::warn!(
             revision,

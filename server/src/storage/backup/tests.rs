@@ -454,6 +454,7 @@ fn records_have_the_bytes_of_etcd() {
             granted_by: 3,
         }],
         cluster_version: Some("3.7.0".into()),
+        ..Inventory::default()
     };
     let world = World::new();
     for _ in 0..4 {

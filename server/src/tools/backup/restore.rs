@@ -15,7 +15,7 @@ use crate::config::process_memory;
 use crate::logic::auth::AuthStore;
 use crate::logic::consensus::{ConfState, HardState};
 use crate::logic::mvcc::{Row, RowKey};
-use crate::logic::state_machine::{Inventory, Table, TableRow};
+use crate::logic::state_machine::{Inventory, PastCompactions, Table, TableRow};
 use crate::member::runtime::bump::bumped;
 use crate::member::runtime::recovery::identity;
 use crate::member::runtime::{RecoverError, Setup};
@@ -248,6 +248,8 @@ pub(super) fn create_member(
         applied_term: 1,
         conf_state: ConfState { voters, learners: Vec::new() },
         members: setup.initial_members.clone(),
+        // A backup does not say who has compacted it, so the new cluster keeps its history until a client compacts.
+        past_compactions: Some(PastCompactions::default()),
         ..Inventory::default()
     };
     let data_dir = DataDir::open_for_restore(fs.clone(), &setup.data_dir, wal_dir);

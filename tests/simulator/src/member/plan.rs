@@ -1,7 +1,7 @@
 //! The settings of a simulated member: all sizes are small, so that few requests reach every mechanism.
 
 use quorate_server::logic::replica::{
-    AutoCompaction, DivergenceCheck, FlushLimits, LogLimits, SpaceLimits,
+    AutoCompaction, CompactWhenFull, DivergenceCheck, FlushLimits, LogLimits, SpaceLimits,
 };
 
 use quorate_seeds::Rng;
@@ -34,6 +34,8 @@ pub(crate) struct MemberPlan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WhenFull {
     Compacts,
+    /// The default without a retention.
+    CompactsAfterClient,
     Refuses,
 }
 
@@ -78,10 +80,18 @@ impl MemberPlan {
         }
     }
 
-    /// Returns the limits of `--quorate-compact-when-full`, if the member has that setting.
+    pub(crate) fn compact_when_full(&self) -> CompactWhenFull {
+        match self.when_full {
+            Some(WhenFull::Compacts) => CompactWhenFull::Always,
+            Some(WhenFull::CompactsAfterClient) => CompactWhenFull::AfterClient,
+            Some(WhenFull::Refuses) | None => CompactWhenFull::Never,
+        }
+    }
+
+    /// Returns the limits of early compaction, unless the member's settings forbid it.
     pub(crate) fn space_limits(&self, request_bytes_max: usize) -> Option<SpaceLimits> {
         let quota_bytes =
-            self.quota_bytes.filter(|_| self.when_full == Some(WhenFull::Compacts))?;
+            self.quota_bytes.filter(|_| self.compact_when_full() != CompactWhenFull::Never)?;
         let mut limits = SpaceLimits::new(quota_bytes, request_bytes_max as u64);
         limits.small_write_bytes = SMALL_WRITE_BYTES;
         limits.excess_bytes = EXCESS_BYTES;

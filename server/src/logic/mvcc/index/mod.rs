@@ -46,7 +46,7 @@ use self::last_rows::LastRows;
 use self::leaf::Retain;
 use self::tree::{PushError, Target, Tree};
 use self::usage::RowBytes;
-pub(crate) use self::usage::{KeyRows, UnfinishedKey};
+pub(crate) use self::usage::{FreedRow, KeyRows, UnfinishedKey};
 use super::{KeyRange, RangeEnd, Revision, RowKey};
 
 /// One version of a key: what the index knows of a put.

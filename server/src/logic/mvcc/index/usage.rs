@@ -10,6 +10,15 @@ use super::{Index, ResumePosition};
 use crate::logic::mvcc::stored::Numbers;
 use crate::logic::mvcc::{KeyRange, Revision, Row};
 
+/// A row of the history.
+pub(crate) struct FreedRow {
+    /// The oldest revision at which a compaction frees the row.
+    pub(crate) main: i64,
+    pub(crate) bytes: u64,
+    /// The row is the last value of a key that `main` has deleted.
+    pub(crate) is_deleted_value: bool,
+}
+
 /// The sums over all rows of the index, in the bytes of [`Row::cost_bytes`].
 #[derive(Debug, Default)]
 pub(super) struct RowBytes {
@@ -158,8 +167,19 @@ impl Index {
         Some(UnfinishedKey { key, counted })
     }
 
-    /// Calls `visit` for each row that a compaction at the end of `mains` frees, with the oldest revision at which a
-    /// compaction frees the row, and with its cost. Leaves out keys without a row since the start of `mains`.
+    /// Returns whether any key has a row of the revision `main`. This may visit every key that has changed since.
+    pub(crate) fn has_row_at(&self, main: i64) -> bool {
+        let mut has_row = false;
+        self.visit_changed(&KeyRange::all(), None, usize::MAX, main, &mut |entry| {
+            let row = entry.newest_upto(Revision::end_of(main));
+            has_row |= row.is_some_and(|row| row.revision().main == main);
+            !has_row
+        });
+        has_row
+    }
+
+    /// Calls `visit` for each row that a compaction at the end of `mains` frees. Leaves out keys without a row since the
+    /// start of `mains`.
     ///
     /// Examines about `steps_max` keys and rows from the position `from` on. Returns the next position, or `None` at the end.
     pub(crate) fn freed_rows(
@@ -167,7 +187,7 @@ impl Index {
         from: Option<&ResumePosition>,
         steps_max: usize,
         mains: RangeInclusive<i64>,
-        visit: &mut dyn FnMut(i64, u64),
+        visit: &mut dyn FnMut(FreedRow),
     ) -> Option<ResumePosition> {
         let mut range = KeyRange::all();
         if let Some(from) = from {
@@ -188,11 +208,13 @@ impl Index {
                 let is_hidden =
                     |older: &RowMeta| !older.is_tombstone() || older.revision().main == main;
                 if let Some(older) = previous.replace(row).filter(is_hidden) {
-                    visit(main, older.cost_bytes());
+                    let is_deleted_value = row.is_tombstone();
+                    visit(FreedRow { main, bytes: older.cost_bytes(), is_deleted_value });
                 }
                 let is_last_of_main = || entry.newest_upto(Revision::end_of(main)) == Some(row);
                 if row.is_tombstone() && main < upto.main && is_last_of_main() {
-                    visit(main + 1, row.cost_bytes());
+                    let bytes = row.cost_bytes();
+                    visit(FreedRow { main: main + 1, bytes, is_deleted_value: false });
                 }
                 rows_left -= 1;
                 if rows_left == 0 {

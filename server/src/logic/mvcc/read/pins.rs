@@ -17,8 +17,8 @@
 //! therefore expires once puts have taken seven eighths of the remaining space, or half of it if a write waits already.
 //! Other watchers have [`FULL_STALL_MS_MAX`] while a write waits. A cleanup puts nothing, and so ends no watch early.
 //!
-//! With `--quorate-compact-when-full`, a write waits for free space and is not refused. Each watcher then has those
-//! [`FULL_STALL_MS_MAX`], and `replica/early_compaction.rs` also limits state transfers. Without that setting,
+//! With early compaction, a write waits for free space and is not refused. Each watcher then has those
+//! [`FULL_STALL_MS_MAX`], and `replica/early_compaction` also limits state transfers. Without early compaction,
 //! `replica/kept_log.rs` does.
 //!
 //! A client may also wait for the compaction, in `compact --physical` or `defrag`. A watcher that has stopped reading must not

@@ -4,7 +4,8 @@ use proptest::prelude::*;
 
 use super::store::Store;
 use crate::logic::mvcc::{
-    DeleteRange, HistoryCut, KeyRange, KeySpace, Limits, Op, Put, Row, Txn, key_of_row,
+    Cut, CutGoal, CutStep, DeleteRange, HistoryCut, KeyRange, KeySpace, Limits, Op, Put, Row, Txn,
+    key_of_row,
 };
 
 /// The bytes of a value for one of a few keys, or `None` for a deletion.
@@ -44,6 +45,30 @@ fn kept_bytes(rows: &[Row], revision: i64) -> u64 {
     rows.iter().enumerate().filter(is_kept).map(|(_, row)| row.cost_bytes()).sum()
 }
 
+#[test]
+fn cut_passes_a_mass_deletion_only_if_the_older_history_is_not_enough() {
+    for old_versions in 0..30 {
+        let mut keys = KeySpace::new(Limits::window(0));
+        apply(&mut keys, &[(0, Some(9)), (1, Some(5000)), (2, Some(5000))]);
+        (0..old_versions).for_each(|_| apply(&mut keys, &[(0, Some(9))]));
+        let old_bytes = keys.sizes().in_use_bytes - keys.live_bytes();
+        apply(&mut keys, &[(1, None), (2, None)]);
+        let deletion = keys.current_revision();
+        (0..20).for_each(|_| apply(&mut keys, &[(0, Some(1000))]));
+
+        let search = |needed_bytes| {
+            let goal = CutGoal { wanted_bytes: 15_000, needed_bytes, mass_deletion_bytes: 8000 };
+            let mut cut = HistoryCut::new(&keys, goal);
+            std::iter::repeat_with(|| cut.step(&keys)).find(|step| *step != CutStep::Searching)
+        };
+        let before = CutStep::Found(Cut { revision: deletion - 1, freed_bytes: old_bytes });
+        let expected = if old_versions == 0 { CutStep::Spared } else { before };
+        assert_eq!([search(0), search(old_bytes)], [Some(expected); 2]);
+        let Some(CutStep::Found(cut)) = search(old_bytes + 1) else { panic!("writes need space") };
+        assert!(cut.revision >= deletion);
+    }
+}
+
 proptest! {
     #[test]
     fn cut_is_the_oldest_revision_that_frees_the_goal(
@@ -66,10 +91,11 @@ proptest! {
         prop_assert_eq!((keys.sizes().in_use_bytes, keys.live_bytes()), (used_bytes, live_bytes));
 
         let goal_bytes = (used_bytes - live_bytes) * goal_percent / 100;
-        let mut cut = HistoryCut::new(&keys, goal_bytes);
+        let goal = CutGoal { wanted_bytes: goal_bytes, needed_bytes: 0, mass_deletion_bytes: u64::MAX };
+        let mut cut = HistoryCut::new(&keys, goal);
         let found = loop {
-            if let Some(found) = cut.step(&keys) {
-                break found;
+            if let CutStep::Found(Cut { revision, .. }) = cut.step(&keys) {
+                break revision;
             }
             // Writes go on during the search.
             apply(&mut keys, &[(0, Some(3)), (1, None)]);

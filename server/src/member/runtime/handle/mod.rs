@@ -563,9 +563,8 @@ impl Handle {
     pub(super) fn limit_delay_of_compaction(&self) {
         /// A store is nearly full with less than a quarter of its quota free, and less than this.
         const FREE_BYTES_MAX: u64 = 512 << 20;
-        let used = self.status().sizes.db_size_in_use_bytes.load(Ordering::Relaxed);
         let quota_bytes = self.shared.parts.quota_bytes.unwrap_or(u64::MAX);
-        let free_bytes = quota_bytes.saturating_sub(u64::try_from(used).unwrap_or(0));
+        let free_bytes = quota_bytes.saturating_sub(self.counted_bytes());
         let has_alarm = self.alarms().iter().any(|alarm| alarm.kind == AlarmKind::NoSpace);
         if has_alarm || free_bytes == 0 {
             self.view().make_compaction_urgent();

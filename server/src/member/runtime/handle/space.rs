@@ -1,4 +1,4 @@
-//! The writes that wait for an early compaction, with `--quorate-compact-when-full`. `logic/replica/room.rs` has the rule.
+//! The writes that wait for an early compaction. `logic/replica/room.rs` has the rule.
 //!
 //! The owner thread publishes the [`Room`], and all waiting writes share one signal. A waiting write holds no turn in the
 //! window of `admission`, because deletions and small writes need those turns. So a write is judged once it has its turn.
@@ -6,9 +6,9 @@
 //!
 //! Time passes by the ticks of the owner thread, so the simulator runs the same code as a server.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -26,13 +26,14 @@ const FREED_BYTES_PER_PASSING_BYTE: u64 = 16;
 
 #[derive(Default)]
 pub(super) struct SharedRoom {
-    /// The size below which no write waits for a compaction. It is unset without the setting.
-    compact_bytes: OnceLock<u64>,
+    /// The size below which no write waits for a compaction. It is 0 without early compaction.
+    compact_bytes: AtomicU64,
+    has_compacted_early: AtomicBool,
     state: Mutex<State>,
     /// Signals that a write may have more room, or that a tick has passed.
     changed: Notify,
     waiting_writes: AtomicUsize,
-    /// The bytes that no compaction can free, with or without the setting.
+    /// The bytes that no compaction can free, with or without early compaction.
     live_bytes: AtomicU64,
     early_compactions: AtomicU64,
 }
@@ -111,9 +112,14 @@ impl State {
 }
 
 impl Handle {
-    /// Returns whether this member has `--quorate-compact-when-full`, and a quota.
+    /// Returns whether this member has a quota, and compacts early now. A client's first compaction may turn that on.
     pub(crate) fn compacts_when_full(&self) -> bool {
-        self.shared.admission.room.compact_bytes.get().is_some()
+        self.shared.admission.room.compact_bytes.load(Relaxed) > 0
+    }
+
+    /// Returns whether the store has lost history to an early compaction, and may do so again.
+    pub(crate) fn has_compacted_early(&self) -> bool {
+        self.shared.admission.room.has_compacted_early.load(Relaxed)
     }
 
     pub(crate) fn live_bytes(&self) -> u64 {
@@ -125,15 +131,18 @@ impl Handle {
         self.shared.admission.room.early_compactions.load(Relaxed)
     }
 
-    /// Takes the space for a command that has its turn. Without the setting, `Handle::prepare` checks the quota instead.
+    /// Takes the space for a command that has its turn. Without early compaction, `Handle::prepare` checks the quota.
     pub(super) fn take_space(&self, command: &Bytes, kept_bytes: u64) -> Result<Space, Shortage> {
         let shared = &self.shared.admission.room;
-        let Some(compact_bytes) = shared.compact_bytes.get() else { return Ok(Space::default()) };
+        let compact_bytes = shared.compact_bytes.load(Relaxed);
+        if compact_bytes == 0 {
+            return Ok(Space::default());
+        }
         // To find out what a command adds costs as much as applying it, and far from the quota that does not matter.
         // But the window bounds only the bytes of the commands in flight, and not the values that they keep.
         let used_bytes = self.status().sizes.db_size_in_use_bytes.load(Relaxed).unsigned_abs();
         let margin_bytes = 2 * (command.len() + PROPOSAL_BYTES_MAX) as u64;
-        if kept_bytes == 0 && used_bytes + margin_bytes < *compact_bytes {
+        if kept_bytes == 0 && used_bytes + margin_bytes < compact_bytes {
             return Ok(Space::default());
         }
         let Ok(Some(own_bytes)) = quota_cost_bytes(command) else { return Ok(Space::default()) };
@@ -216,10 +225,8 @@ impl Handle {
         shared.live_bytes.store(live_bytes, Relaxed);
         let Some(room) = room else { return };
         let mut state = shared.state.lock();
-        let Some(before) = state.room.replace(room) else {
-            shared.compact_bytes.get_or_init(|| room.limits.compact_bytes());
-            return;
-        };
+        shared.compact_bytes.store(room.limits.compact_bytes().max(1), Relaxed);
+        let Some(before) = state.room.replace(room) else { return };
         // A growing store helps no waiting write, and thousands of them must not wake for each applied batch.
         let has_freed = room.fill.used_bytes < before.fill.used_bytes;
         let has_other_rule = Room { fill: before.fill, ..room } != before;
@@ -232,6 +239,10 @@ impl Handle {
         if has_freed || has_other_rule {
             shared.changed.notify_waiters();
         }
+    }
+
+    pub(in crate::member::runtime) fn publish_short_history(&self, has_compacted_early: bool) {
+        self.shared.admission.room.has_compacted_early.store(has_compacted_early, Relaxed);
     }
 
     /// Advances the clock of the waiting writes. Returns whether there are any.
@@ -247,6 +258,13 @@ impl Handle {
         drop(state);
         shared.changed.notify_waiters();
         has_waiting_writes
+    }
+
+    /// Returns the bytes that count against the quota. With early compaction, tombstones do not.
+    pub(super) fn counted_bytes(&self) -> u64 {
+        let room = self.shared.admission.room.state.lock().room;
+        let in_use_bytes = self.status().sizes.db_size_in_use_bytes.load(Relaxed).unsigned_abs();
+        room.map_or(in_use_bytes, |room| room.fill.used_bytes)
     }
 
     /// Returns whether early compaction deals with a nearly full store now, so that no write is refused.

@@ -1,0 +1,503 @@
+//! Early compaction: the leader compacts history before it fills the store. [`room`](super::room) has the thresholds, and
+//! the rule by which writes wait. [`space`](super::space) gathers the [`Facts`], and performs the [`SpaceAction`]s.
+//!
+//! ```text
+//! leader          searches the revision that frees half of the history, and proposes an ordinary compaction
+//! each member     flushes the schedule at once, and removes the rows from its index: waiting writes go on
+//! each member     deletes the rows from the state store; only then the leader begins its next search
+//! ```
+//!
+//! # History goes only as far as writes need the space
+//!
+//! A mass deletion turns live data into history, and its tombstones may double the store. If it was a mistake, that
+//! history is the way back. So:
+//!
+//! - Only a write that adds to a nearly full store starts a compaction, or the alarm that such a write has raised.
+//! - Tombstones take no room from writes.
+//! - A compaction stops before a mass deletion, if the older history is enough.
+//!
+//! Clients that create and delete small keys all day, such as locks, would then keep the store at twice its quota. So the
+//! leader also compacts while puts go on in a store that is nearly full with its tombstones. No write waits for such a
+//! compaction, and it never passes a mass deletion.
+//!
+//! # Why this is safe
+//!
+//! The log gets only compactions, which every release applies alike. No result of an entry depends on this module, so
+//! members with and without early compaction stay equal. A write waits before it is proposed.
+//!
+//! # Followers cannot see what the leader does
+//!
+//! A leader without early compaction never frees space, and writes must not wait for it for ever. But any other leader may
+//! also propose nothing for minutes, while a reader delays its last compaction. So such a leader proposes a [`Sign`] each
+//! election timeout. A follower that applies no compaction and no sign for the timeout of a request gives up, and its quota
+//! then behaves as without early compaction.
+//!
+//! # Readers that delay the compaction
+//!
+//! | the reader | is cut off |
+//! |---|---|
+//! | a client | by the limits of a full store in `mvcc/read/pins.rs`, once writes wait |
+//! | a member that receives the state | once writes have taken the store to 150 % of its quota, or a disk runs low |
+//! | either | at once, if writes through other members take this store far above its quota |
+
+use super::room::{Fill, Relief, Room, SpaceLimits};
+use crate::logic::mvcc::{Cut, CutStep, HistoryCut, KeySpace};
+
+/// The state of a replica, as far as early compaction depends on it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Facts {
+    pub(super) now_tick: u64,
+    pub(super) term: u64,
+    pub(super) applied_index: u64,
+    pub(super) is_leader: bool,
+    /// This member leads and can propose, and it has applied the entries of all earlier leaders.
+    pub(super) may_compact: bool,
+    pub(super) is_alone: bool,
+    /// This member knows a leader, has applied an entry of that leader, and has no further entry to apply.
+    pub(super) has_caught_up: bool,
+    /// Applying waits for the flusher.
+    pub(super) is_apply_paused: bool,
+    pub(super) store: StoreBytes,
+    pub(super) compact_revision: i64,
+    /// The store has no history but the tombstones of its last revision, which no compaction can free.
+    pub(super) is_all_compacted: bool,
+    /// A compaction is scheduled that has not yet removed all its rows from the index.
+    pub(super) is_compacting: bool,
+    /// A state transfer from this member delays that compaction.
+    pub(super) awaits_transfer: bool,
+    /// The disk of this member or of a peer has used up its reserve.
+    pub(super) is_any_disk_low: bool,
+    /// NOSPACE is raised, by anybody.
+    pub(super) has_alarm: bool,
+    /// A member has raised NOSPACE, so writes need space.
+    pub(super) has_member_alarm: bool,
+    pub(super) is_corrupt: bool,
+}
+
+/// The bytes of the keys and leases.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct StoreBytes {
+    pub(super) all: u64,
+    pub(super) live: u64,
+    pub(super) tombstones: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SpaceAction {
+    /// Propose a compaction at this revision.
+    Compact(i64),
+    /// Propose this sign to the followers.
+    Show(Sign),
+    /// Tell the flusher whether writes depend on its work.
+    NeedSpace(bool),
+    /// Apply the time limits of a full store to the clients that delay the compaction.
+    HurryClients,
+    /// End the reads of those clients now.
+    EndClients,
+    /// End the state transfers that delay the compaction.
+    EndTransfers,
+}
+
+/// An entry without an effect, by which a leader explains why it does not compact yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sign {
+    /// The next compaction will come, so writes should wait for it.
+    Delayed,
+    /// A state transfer delays that compaction, so writes should go on beyond the quota.
+    HeldByTransfer,
+}
+
+/// A command that this member has applied.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AppliedCommand {
+    pub(super) kind: CommandKind,
+    /// The term of its entry.
+    pub(super) term: u64,
+    pub(super) before: StoreBytes,
+    pub(super) after: StoreBytes,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CommandKind {
+    Compaction,
+    Sign(Sign),
+    /// The command may copy a stored value. Admission cannot see that size, so it takes such a write for a small one.
+    KeptValue,
+    Other,
+}
+
+/// A compaction that this member has proposed for lack of space.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EarlyCompaction {
+    pub(crate) revision: i64,
+    /// The store when the compaction was proposed.
+    pub(crate) fill: Fill,
+    /// The compaction frees at least so many bytes of puts.
+    freed_bytes: u64,
+}
+
+pub(super) struct EarlyCompactor {
+    pub(super) limits: SpaceLimits,
+    request_ticks: u64,
+    election_ticks: u64,
+    phase: Phase,
+    /// The member has not yet caught up with a leader, so its store may be the result of another quota.
+    is_starting: bool,
+    /// The store has been far above its quota, and has not been below the quota since.
+    is_far_above: bool,
+    /// The owner thread has yet to report `is_far_above`.
+    owes_warning: bool,
+    /// The term of the last write that has added to a store in need of a compaction. It is unset once that need has ended.
+    ///
+    /// Only a write of the present term counts. A new leader may have restarted since an earlier write, and would not
+    /// compact for it. Its followers therefore admit another write, instead of waiting in vain.
+    demand_term: Option<u64>,
+    /// The bytes that writes have added since the last compaction, while the store was nearly full with its tombstones.
+    late_bytes: u64,
+    /// The compact revision at which a search has found no history before the oldest mass deletion.
+    spared_at: Option<i64>,
+    /// The bytes of the small writes that were applied while large writes had no room.
+    reserve_spent_bytes: u64,
+    /// See [`Room::may_exceed_quota`].
+    may_exceed_quota: bool,
+    /// The tick until which the leader's last [`Sign::HeldByTransfer`] counts.
+    held_until_tick: u64,
+    /// The tick from which a follower has been waiting for a compaction of its present leader.
+    awaited_since_tick: u64,
+    /// The tick at which this leader last proposed a compaction or a sign.
+    proposed_tick: u64,
+    last_sign: Sign,
+    /// The applied index at which writes began to wait for a state transfer.
+    stalled_at_index: Option<u64>,
+    /// The last early compaction that was applied.
+    last: Option<EarlyCompaction>,
+    /// The owner thread has yet to report `last`.
+    owes_report: bool,
+}
+
+/// The progress of a leader towards its next compaction.
+enum Phase {
+    Idle,
+    Searching(HistoryCut),
+    /// The compaction is in the next batch of proposals.
+    Found(EarlyCompaction),
+    Proposed {
+        compaction: EarlyCompaction,
+        term: u64,
+        until_tick: u64,
+    },
+}
+
+impl StoreBytes {
+    fn with_tombstones(self) -> Fill {
+        Fill { used_bytes: self.all, live_bytes: self.live }
+    }
+
+    fn without_tombstones(self) -> Fill {
+        Fill { used_bytes: self.all - self.tombstones, live_bytes: self.live }
+    }
+}
+
+impl Facts {
+    /// Returns the bytes that count against the quota.
+    ///
+    /// Tombstones count only under a member's alarm. That member may lack early compaction, as during an upgrade, and
+    /// would then raise its alarm again for as long as the tombstones fill its store.
+    fn fill(&self) -> Fill {
+        if self.has_member_alarm && !self.is_all_compacted {
+            self.store.with_tombstones()
+        } else {
+            self.store.without_tombstones()
+        }
+    }
+}
+
+/// Questions, and the notes of what has happened.
+impl EarlyCompactor {
+    pub(super) fn new(limits: SpaceLimits, request_ticks: u64, election_ticks: u64) -> Self {
+        Self {
+            limits,
+            request_ticks,
+            election_ticks,
+            phase: Phase::Idle,
+            is_starting: true,
+            is_far_above: false,
+            owes_warning: false,
+            demand_term: None,
+            late_bytes: 0,
+            spared_at: None,
+            reserve_spent_bytes: 0,
+            may_exceed_quota: false,
+            held_until_tick: 0,
+            awaited_since_tick: 0,
+            proposed_tick: 0,
+            last_sign: Sign::Delayed,
+            stalled_at_index: None,
+            last: None,
+            owes_report: false,
+        }
+    }
+
+    pub(super) fn room(&self, facts: &Facts) -> Room {
+        let limits = self.limits;
+        let fill = facts.fill();
+        let is_expected = self.is_demanded(facts) || facts.is_compacting;
+        let relief = if self.is_far_above || facts.is_corrupt || limits.is_full_of_live_data(fill) {
+            Relief::Never
+        } else if !limits.needs_compaction(fill) || !is_expected {
+            Relief::Later
+        } else if self.has_given_up(facts.now_tick) {
+            Relief::Never
+        } else {
+            Relief::Coming
+        };
+        Room {
+            limits,
+            fill,
+            relief,
+            is_compacting: facts.is_compacting,
+            awaits_transfer: facts.awaits_transfer,
+            may_exceed_quota: self.may_exceed_quota,
+            has_reserve: self.reserve_spent_bytes < limits.reserve_bytes(),
+            has_alarm: facts.has_alarm,
+            is_corrupt: facts.is_corrupt,
+        }
+    }
+
+    /// Returns whether the next turn continues a search, or proposes its result.
+    pub(super) fn has_work(&self) -> bool {
+        matches!(self.phase, Phase::Searching(_) | Phase::Found(_))
+    }
+
+    /// Returns whether this member has newly found that its quota is probably mistyped.
+    pub(super) fn take_warning(&mut self) -> bool {
+        std::mem::take(&mut self.owes_warning)
+    }
+
+    pub(super) fn take_report(&mut self) -> Option<EarlyCompaction> {
+        self.last.filter(|_| std::mem::take(&mut self.owes_report))
+    }
+
+    pub(super) fn note_applied(&mut self, command: &AppliedCommand, now_tick: u64) {
+        let limits = self.limits;
+        let before = command.before.without_tombstones();
+        let after = command.after.without_tombstones();
+        let added_bytes = after.used_bytes.saturating_sub(before.used_bytes);
+
+        if added_bytes > 0 && limits.needs_compaction(after) && !limits.is_full_of_live_data(after)
+        {
+            self.demand_term = Some(command.term);
+        }
+        let is_late = command.after.all >= limits.compact_bytes();
+        self.late_bytes = if is_late { self.late_bytes + added_bytes } else { 0 };
+
+        if before.used_bytes < limits.wait_bytes(self.may_exceed_quota) {
+            self.reserve_spent_bytes = 0;
+        } else if command.kind == CommandKind::KeptValue || limits.is_small(added_bytes) {
+            self.reserve_spent_bytes += added_bytes;
+        }
+
+        match command.kind {
+            CommandKind::Compaction => self.late_bytes = 0,
+            CommandKind::Sign(Sign::Delayed) => self.held_until_tick = 0,
+            CommandKind::Sign(Sign::HeldByTransfer) => {
+                self.held_until_tick = now_tick + self.request_ticks;
+            }
+            CommandKind::KeptValue | CommandKind::Other => return,
+        }
+        self.awaited_since_tick = now_tick;
+    }
+
+    /// Gives small writes their reserve back, because a compaction has just freed space in the index.
+    pub(super) fn renew_reserve(&mut self) {
+        self.reserve_spent_bytes = 0;
+    }
+
+    /// Returns whether writes have asked for space that they do not have yet.
+    fn is_demanded(&self, facts: &Facts) -> bool {
+        self.demand_term == Some(facts.term) || facts.has_member_alarm
+    }
+
+    /// Returns whether this follower has needed a compaction for the timeout of a request, and its leader has sent none.
+    fn has_given_up(&self, now_tick: u64) -> bool {
+        now_tick - self.awaited_since_tick >= self.request_ticks
+    }
+}
+
+/// The work after each turn of the replica.
+impl EarlyCompactor {
+    /// Takes the present state of the store. Call this before [`EarlyCompactor::advance`].
+    pub(super) fn observe(&mut self, facts: &Facts) -> Vec<SpaceAction> {
+        if !self.limits.needs_compaction(facts.store.without_tombstones()) {
+            self.demand_term = None;
+        }
+        let is_leader_held = !facts.is_leader && facts.now_tick < self.held_until_tick;
+        self.may_exceed_quota = is_leader_held || facts.awaits_transfer && !facts.is_any_disk_low;
+        self.notice_far_above(facts)
+    }
+
+    /// Notices a store that is far above its quota, as after a mistyped quota. Its history must survive the mistake.
+    ///
+    /// Such a store has grown under another quota: either this member's own before its start, or that of a leader who sees
+    /// no need to compact. Otherwise a few huge writes have raced for the last free space, and a compaction must follow.
+    fn notice_far_above(&mut self, facts: &Facts) -> Vec<SpaceAction> {
+        // Tombstones do not count, because the quota refuses no deletion.
+        let is_far_above = self.limits.is_far_above(facts.store.without_tombstones().used_bytes);
+        let has_other_quota = self.is_starting || self.has_given_up(facts.now_tick);
+        self.is_starting &= !facts.has_caught_up || facts.is_compacting;
+
+        if facts.store.all < self.limits.quota_bytes {
+            self.is_far_above = false;
+        }
+        if !is_far_above || self.is_far_above {
+            return Vec::new();
+        }
+        if facts.is_compacting {
+            // The other members have compacted and take a flood, which would fill this member's disk.
+            return vec![SpaceAction::EndClients, SpaceAction::EndTransfers];
+        }
+        self.is_far_above = has_other_quota;
+        self.owes_warning |= has_other_quota;
+        Vec::new()
+    }
+
+    /// Does one step of the search for the next compaction, and proposes its result.
+    pub(super) fn advance(&mut self, facts: &Facts, keys: &KeySpace) -> Option<SpaceAction> {
+        let mut action = None;
+        let needed_bytes = self.needed_bytes(facts);
+        let is_finished = keys.finished_compaction() == keys.compact_revision();
+        self.phase = match (std::mem::replace(&mut self.phase, Phase::Idle), needed_bytes) {
+            (Phase::Found(compaction) | Phase::Proposed { compaction, .. }, _)
+                if keys.compact_revision() >= compaction.revision =>
+            {
+                self.last = Some(compaction);
+                self.owes_report = true;
+                Phase::Idle
+            }
+            (Phase::Found(compaction), _) => {
+                let until_tick = facts.now_tick + self.request_ticks;
+                Phase::Proposed { compaction, term: facts.term, until_tick }
+            }
+            (proposed @ Phase::Proposed { term, until_tick, .. }, _)
+                if facts.now_tick < until_tick && facts.term == term =>
+            {
+                proposed
+            }
+            (Phase::Searching(mut cut), Some(_)) if !cut.is_outdated(keys) => {
+                match cut.step(keys) {
+                    CutStep::Searching => Phase::Searching(cut),
+                    CutStep::Spared => {
+                        self.spared_at = Some(facts.compact_revision);
+                        Phase::Idle
+                    }
+                    CutStep::Found(Cut { revision, freed_bytes }) => {
+                        action = Some(SpaceAction::Compact(revision));
+                        self.proposed_tick = facts.now_tick;
+                        let freed_bytes = freed_bytes.saturating_sub(facts.store.tombstones);
+                        let fill = facts.store.with_tombstones();
+                        Phase::Found(EarlyCompaction { revision, fill, freed_bytes })
+                    }
+                }
+            }
+            (_, Some(needed_bytes)) if is_finished && !facts.is_all_compacted => {
+                let goal = self.limits.goal(facts.store.with_tombstones(), needed_bytes);
+                Phase::Searching(HistoryCut::new(keys, goal))
+            }
+            _ => Phase::Idle,
+        };
+        action
+    }
+
+    /// Returns the bytes that writes need, if this member should compact now. They are 0 if only tombstones fill the store.
+    fn needed_bytes(&self, facts: &Facts) -> Option<u64> {
+        let room = self.room(facts);
+        if !facts.may_compact || room.relief == Relief::Never {
+            return None;
+        }
+        if room.relief == Relief::Coming && self.is_demanded(facts) {
+            return Some(room.fill.used_bytes + 1 - self.limits.compact_bytes());
+        }
+        let is_churning = self.limits.is_churning(facts.store.with_tombstones(), self.late_bytes);
+        (is_churning && self.spared_at != Some(facts.compact_revision)).then_some(0)
+    }
+}
+
+/// The work at each tick.
+impl EarlyCompactor {
+    /// Limits the readers for which writes wait. `has_waiting_writes` is about the clients of this member.
+    pub(super) fn tick(&mut self, facts: &Facts, has_waiting_writes: bool) -> Vec<SpaceAction> {
+        let room = self.room(facts);
+        // Followers wait for the leader's next compaction, which waits for the end of the leader's last one. The leader
+        // cannot see their writes, but it knows their stores.
+        let has_followers = facts.is_leader && !facts.is_alone && self.is_demanded(facts);
+        let may_hold_peers = has_followers && self.room_of_peers(facts, room).holds_large_writes();
+        let is_awaited = has_waiting_writes || may_hold_peers;
+        let will_be_awaited = has_followers && room.holds_large_writes();
+
+        let mut actions =
+            vec![SpaceAction::NeedSpace(is_awaited || will_be_awaited || room.has_alarm)];
+        actions.extend(is_awaited.then_some(SpaceAction::HurryClients));
+        actions.extend(self.limit_transfers(facts, &room));
+        self.time_leader(facts, &room);
+        actions.extend(self.show_sign(facts, &room));
+        actions
+    }
+
+    /// Returns the room on the members on which no reader delays the last compaction.
+    fn room_of_peers(&self, facts: &Facts, own: Room) -> Room {
+        let is_delayed =
+            |last: &EarlyCompaction| facts.is_compacting && last.revision == facts.compact_revision;
+        let freed_bytes = self.last.filter(is_delayed).map_or(0, |last| last.freed_bytes);
+        let used_bytes = own.fill.used_bytes - freed_bytes.min(own.fill.history_bytes());
+        let fill = Fill { used_bytes, ..own.fill };
+        let relief = if self.limits.needs_compaction(fill) { own.relief } else { Relief::Later };
+        Room { fill, relief, ..own }
+    }
+
+    /// Ends the state transfers that delay the compaction, once writes have no more room.
+    ///
+    /// A leader ends no transfer unless it still commits entries, since the receiver may be needed for the quorum.
+    fn limit_transfers(&mut self, facts: &Facts, room: &Room) -> Option<SpaceAction> {
+        // Under a client's alarm, nobody may write, so nobody needs room.
+        let lacks_room =
+            if room.has_alarm { facts.has_member_alarm } else { room.holds_large_writes() };
+        if !(lacks_room && room.awaits_transfer && room.relief == Relief::Coming) {
+            self.stalled_at_index = None;
+            return None;
+        }
+        let stalled_at_index = *self.stalled_at_index.get_or_insert(facts.applied_index);
+        let has_quorum = !facts.is_leader || facts.applied_index > stalled_at_index;
+        has_quorum.then_some(SpaceAction::EndTransfers)
+    }
+
+    /// Restarts a follower's wait for a compaction, unless its leader is the one that keeps it waiting.
+    fn time_leader(&mut self, facts: &Facts, room: &Room) {
+        let is_due = self.limits.needs_compaction(room.fill) && self.is_demanded(facts);
+        let follows = facts.has_caught_up && !facts.is_leader;
+        if !is_due || room.is_compacting || !follows {
+            self.awaited_since_tick = facts.now_tick;
+        }
+    }
+
+    /// Shows the followers why this leader does not compact: each election timeout, and at once if the reason changes.
+    fn show_sign(&mut self, facts: &Facts, room: &Room) -> Option<SpaceAction> {
+        if !facts.is_leader || facts.is_alone {
+            return None;
+        }
+        let is_coming = room.relief == Relief::Coming;
+        let sign =
+            if is_coming && room.may_exceed_quota { Sign::HeldByTransfer } else { Sign::Delayed };
+        // While a leader waits for its flusher, only its followers apply entries, so only they may see a full store.
+        let is_expected = is_coming || facts.is_apply_paused;
+        let is_due = is_expected && facts.now_tick - self.proposed_tick >= self.election_ticks;
+        let is_new = std::mem::replace(&mut self.last_sign, sign) != sign;
+        if !is_due && !is_new {
+            return None;
+        }
+        self.proposed_tick = facts.now_tick;
+        Some(SpaceAction::Show(sign))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,178 @@
+//! The decisions of [`EarlyCompactor`], for a quota of 100 MB.
+
+use super::*;
+use crate::logic::replica::Ruling;
+
+const MB: u64 = 1_000_000;
+const POD_BYTES: u64 = 10_000;
+
+struct Member {
+    compactor: EarlyCompactor,
+    facts: Facts,
+}
+
+impl Member {
+    fn new(is_leader: bool, store: StoreBytes) -> Self {
+        let compactor = EarlyCompactor::new(SpaceLimits::new(100 * MB, 2 * MB), 70, 10);
+        let facts = Facts {
+            term: 2,
+            is_leader,
+            may_compact: is_leader,
+            has_caught_up: true,
+            store,
+            ..Facts::default()
+        };
+        Self { compactor, facts }
+    }
+
+    fn apply(&mut self, kind: CommandKind, after: StoreBytes) {
+        let before = std::mem::replace(&mut self.facts.store, after);
+        self.facts.applied_index += 1;
+        let command = AppliedCommand { kind, term: self.facts.term, before, after };
+        self.compactor.note_applied(&command, self.facts.now_tick);
+        self.compactor.observe(&self.facts);
+    }
+
+    /// Replaces a value.
+    fn put(&mut self, bytes: u64) {
+        let store = self.facts.store;
+        self.apply(CommandKind::Other, StoreBytes { all: store.all + bytes, ..store });
+    }
+
+    fn delete(&mut self, live_mb: u64, tombstones_mb: u64) {
+        let StoreBytes { all, live, tombstones } = self.facts.store;
+        let added = tombstones_mb * MB;
+        let after = StoreBytes {
+            all: all + added,
+            live: live - live_mb * MB,
+            tombstones: tombstones + added,
+        };
+        self.apply(CommandKind::Other, after);
+    }
+
+    fn tick(&mut self) -> Vec<SpaceAction> {
+        self.facts.now_tick += 1;
+        self.compactor.observe(&self.facts);
+        self.compactor.tick(&self.facts, false)
+    }
+
+    fn needed_bytes(&self) -> Option<u64> {
+        self.compactor.needed_bytes(&self.facts)
+    }
+
+    fn judge_pod(&self) -> Ruling {
+        self.compactor.room(&self.facts).judge(POD_BYTES, 0)
+    }
+}
+
+fn store(live_mb: u64, history_mb: u64) -> StoreBytes {
+    StoreBytes { all: (live_mb + history_mb) * MB, live: live_mb * MB, tombstones: 0 }
+}
+
+#[test]
+fn deletion_starts_no_compaction_and_hurries_no_backup() {
+    for live_mb in [53, 92, 99] {
+        let mut leader = Member::new(true, store(live_mb, 0));
+        leader.put(1);
+        leader.delete(live_mb, live_mb);
+        // A client's compaction may wait for a backup meanwhile.
+        leader.facts.is_compacting = true;
+        assert_eq!(leader.needed_bytes(), None, "{live_mb} MB");
+        assert!(!leader.tick().contains(&SpaceAction::HurryClients), "{live_mb} MB");
+    }
+}
+
+#[test]
+fn tombstones_take_no_room_from_writes() {
+    let mut leader = Member::new(true, store(60, 0));
+    leader.delete(60, 60);
+    leader.put(MB);
+    assert_eq!((leader.needed_bytes(), leader.judge_pod()), (None, Ruling::Admit));
+    leader.put(MB);
+    assert_eq!(leader.needed_bytes(), Some(0), "history before the deletion may go");
+    leader.put(29 * MB);
+    assert_eq!(leader.needed_bytes(), Some(MB + 1));
+}
+
+#[test]
+fn only_the_alarm_of_a_member_asks_for_space() {
+    let mut leader = Member::new(true, store(100, 0));
+    leader.facts.has_alarm = true;
+    leader.delete(50, 20);
+    assert_eq!(leader.needed_bytes(), None);
+    leader.facts.has_member_alarm = true;
+    assert_eq!(leader.needed_bytes(), Some(30 * MB + 1));
+}
+
+#[test]
+fn follower_does_not_wait_for_a_leader_that_has_seen_no_write() {
+    let mut follower = Member::new(false, store(10, 86));
+    assert_eq!(follower.judge_pod(), Ruling::Admit);
+    follower.put(POD_BYTES);
+    assert_eq!(follower.judge_pod(), Ruling::Wait);
+    follower.facts.term += 1;
+    assert_eq!(follower.judge_pod(), Ruling::Admit);
+}
+
+#[test]
+fn backup_of_the_leader_is_hurried_only_once_its_followers_lack_room() {
+    let mut leader = Member::new(true, store(10, 84));
+    leader.put(1);
+    let fill = leader.facts.fill();
+    leader.compactor.last = Some(EarlyCompaction { revision: 7, fill, freed_bytes: 42 * MB });
+    leader.facts = Facts { compact_revision: 7, is_compacting: true, ..leader.facts };
+    assert!(!leader.tick().contains(&SpaceAction::HurryClients));
+    leader.put(42 * MB);
+    assert!(leader.tick().contains(&SpaceAction::HurryClients));
+}
+
+fn leader_with_transfer() -> Member {
+    let mut leader = Member::new(true, store(10, 80));
+    leader.facts = Facts { is_compacting: true, awaits_transfer: true, ..leader.facts };
+    leader.put(1);
+    leader
+}
+
+#[test]
+fn writes_pass_a_transfer_up_to_150_percent_and_then_end_it() {
+    let mut leader = leader_with_transfer();
+    assert!(leader.tick().contains(&SpaceAction::Show(Sign::HeldByTransfer)));
+    for _ in 90..150 {
+        assert_eq!(leader.judge_pod(), Ruling::Admit);
+        assert!(!leader.tick().contains(&SpaceAction::EndTransfers));
+        leader.put(MB);
+    }
+    assert_eq!(leader.judge_pod(), Ruling::Wait);
+    for _ in 0..100 {
+        let actions = leader.tick();
+        assert!(!actions.contains(&SpaceAction::EndTransfers), "the quorum may need the receiver");
+    }
+    leader.apply(CommandKind::Sign(Sign::HeldByTransfer), leader.facts.store);
+    assert!(leader.tick().contains(&SpaceAction::EndTransfers));
+}
+
+#[test]
+fn low_disk_ends_the_transfer_of_a_growing_store() {
+    let mut leader = leader_with_transfer();
+    leader.put(20 * MB);
+    leader.tick();
+    leader.facts.is_any_disk_low = true;
+    assert!(leader.tick().contains(&SpaceAction::Show(Sign::Delayed)));
+    assert_eq!(leader.judge_pod(), Ruling::Wait);
+    leader.put(1);
+    assert!(leader.tick().contains(&SpaceAction::EndTransfers));
+}
+
+#[test]
+fn follower_exceeds_its_quota_only_while_its_leader_is_held() {
+    let mut follower = Member::new(false, store(72, 30));
+    follower.put(1);
+    let mut judge_after = |sign, ticks| {
+        follower.apply(CommandKind::Sign(sign), follower.facts.store);
+        (0..ticks).for_each(|_| drop(follower.tick()));
+        follower.judge_pod()
+    };
+    assert_eq!(judge_after(Sign::HeldByTransfer, 69), Ruling::Admit);
+    assert_eq!(judge_after(Sign::Delayed, 0), Ruling::Wait);
+    assert_eq!(judge_after(Sign::HeldByTransfer, 70), Ruling::Refuse);
+}
