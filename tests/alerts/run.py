@@ -263,12 +263,9 @@ def full_store_raises_its_alerts(sandbox: Sandbox, binary: str) -> None:
     fill_store(member)
     site.wait_for_alerts("QuorateQuotaAlmostUsed", "QuorateAlarmRaised", etcd_names=("EtcdQuotaNearlyReached",))
 
-    # The store has space again, but puts fail until the alarm is disarmed.
+    # The store has space again, so the alarm ends by itself.
     deletion = json.loads(site.ctl(member, "del", "--prefix", "large/", "--write-out=json"))
     site.ctl(member, "compaction", "--physical", str(deletion["header"]["revision"]))
-    site.wait_for_alerts("QuorateAlarmRaised")
-
-    site.ctl(member, "alarm", "disarm")
     site.wait_for_alerts()
 
 

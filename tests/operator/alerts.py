@@ -194,12 +194,9 @@ def check_full_store(monitor):
     fill_store()
     monitor.wait_for_alerts(SMALL, ["QuorateQuotaAlmostUsed", "QuorateAlarmRaised", "EtcdQuotaNearlyReached"])
 
-    # The store has space again, but puts fail until the alarm is disarmed.
+    # The store has space again, so the alarm ends by itself.
     deletion = json.loads(ctl(SMALL, "del", "--prefix", "large/", "--write-out=json"))
     ctl(SMALL, "compaction", "--physical", str(deletion["header"]["revision"]))
-    monitor.wait_for_alerts(SMALL, ["QuorateAlarmRaised"])
-
-    ctl(SMALL, "alarm", "disarm")
     monitor.wait_for_alerts(SMALL, [])
 
 

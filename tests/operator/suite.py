@@ -565,7 +565,6 @@ class Suite(
             patch("full", config("100Mi"))
             until(60, "the quota is new", lambda: get("qc", "full")["status"]["quotaBytes"] == "100Mi")
             check(uids("full") == before, "the member restarted")
-            kubectl("exec", "full-0", "--", "etcdctl", "alarm", "disarm")
             ready("full")
             check(fill().strip() == "OK", "put failed")
 

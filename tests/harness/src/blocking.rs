@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
+use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, HashKvRequest, HashKvResponse, PutRequest, RangeRequest,
-    SnapshotRequest, SnapshotResponse,
+    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, HashKvRequest, HashKvResponse,
+    PutRequest, RangeRequest, SnapshotRequest, SnapshotResponse,
 };
 use tokio::runtime::Runtime;
 use tonic::Streaming;
@@ -73,6 +74,15 @@ impl Client {
         let mut client = MaintenanceClient::new(self.channel.clone());
         let reply = self.runtime.block_on(client.hash_kv(HashKvRequest { revision }))?;
         Ok(HashKvResponse { header: None, ..reply.into_inner() })
+    }
+
+    /// Lists, raises or disarms NOSPACE. Returns the member IDs in the response.
+    pub fn no_space(&self, action: AlarmAction, member_id: u64) -> anyhow::Result<Vec<u64>> {
+        let mut client = MaintenanceClient::new(self.channel.clone());
+        let request =
+            AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() };
+        let alarms = self.runtime.block_on(client.alarm(request))?.into_inner().alarms;
+        Ok(alarms.iter().map(|alarm| alarm.member_id).collect())
     }
 
     pub fn snapshot(&self) -> Result<Streaming<SnapshotResponse>, tonic::Status> {

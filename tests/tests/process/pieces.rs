@@ -306,9 +306,9 @@ fn full_store_lets_a_reader_finish() -> Outcome {
 fn slow_watcher_never_fills_the_quota() -> Outcome {
     const QUOTA_BYTES: f64 = 12e6;
     let quota = format!("--quota-backend-bytes={QUOTA_BYTES}");
-    let server = Server::start(
-        &quorate().patient().with(&FLAGS).with(&[&quota, "--quorate-cache-bytes=4000000"]),
-    )?;
+    // With early compaction, the puts would wait for the watcher instead.
+    let flags = [&quota, "--quorate-cache-bytes=4000000", "--quorate-compact-when-full=false"];
+    let server = Server::start(&quorate().patient().with(&FLAGS).with(&flags))?;
     let url = server.url();
     runtime()?.block_on(async {
         let mut kv = KvClient::new(connect(&url).await?);

@@ -1,10 +1,13 @@
-//! `--quorate-compact-when-full` beside a member of release 0.7, which lacks that setting.
+//! Early compaction and the NOSPACE alarm beside members of older releases.
 
-use quorate_harness::blocking::Client;
+use std::time::Instant;
+
+use quorate_harness::blocking::{COMMAND_DEADLINE, Client};
 use quorate_harness::process::Program;
 use quorate_harness::process::cluster::Cluster;
+use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 
-use super::{MEMBERS, Outcome, current, release_0_7};
+use super::{MEMBERS, Outcome, POLL, current, release_0_7, released, replace};
 
 const VALUE_BYTES: usize = 500_000;
 /// The writes that add up to twice the quota.
@@ -40,4 +43,34 @@ fn flood_goes_on_unless_a_member_of_0_7_leads() -> Outcome {
     let refusal = format!("{:#}", flood(&client).expect_err("the old leader never compacts"));
     assert!(refusal.contains("database space exceeded"), "{refusal}");
     Ok(())
+}
+
+#[test]
+fn compaction_by_a_client_counts_after_an_upgrade_and_a_freeze_stays() -> Outcome {
+    let program = Program::quorate(released()?).patient().with(&["--quota-backend-bytes=16000000"]);
+    let mut cluster = Cluster::start_direct(&program, 1)?;
+    let client = Client::open(&cluster[0].url())?;
+    client.compact(client.put("a", "v")?, true)?;
+    drop(client);
+    replace(&mut cluster, 0, &current())?;
+    let client = Client::open(&cluster[0].url())?;
+    flood(&client)?;
+
+    // The release opens the records of both facts.
+    client.no_space(AlarmAction::Activate, 7)?;
+    drop(client);
+    cluster.terminate(0)?;
+    cluster.as_mut()[0].set_binary(&released()?);
+    cluster.respawn_with(0, &[])?;
+    // A frozen member is not healthy, so this waits for its response.
+    let deadline = Instant::now() + COMMAND_DEADLINE;
+    let disarmed = loop {
+        let client = Client::open(&cluster[0].url());
+        match client.and_then(|client| client.no_space(AlarmAction::Deactivate, 7)) {
+            Err(_) if Instant::now() < deadline => std::thread::sleep(POLL),
+            result => break result?,
+        }
+    };
+    assert_eq!(disarmed, [7]);
+    Client::open(&cluster[0].url())?.put("a", "v").map(drop)
 }

@@ -12,6 +12,7 @@ use crate::logic::mvcc::tests::store::Store;
 use crate::logic::mvcc::{KeySpace, Limits};
 use crate::logic::state_machine::{FlushBatch, encode, internal, with_id};
 
+mod alarms;
 mod leases;
 mod membership;
 

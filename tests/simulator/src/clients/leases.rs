@@ -156,7 +156,7 @@ impl LeaseClients {
                 self.history.not_acknowledged(*id);
             }
             Call::Request(id, _) => drop(self.named_by.remove(id)),
-            Call::Defragment | Call::DisarmNoSpace => {}
+            Call::Defragment | Call::DisarmNoSpace | Call::Freeze(_) => {}
         }
     }
 

@@ -62,6 +62,8 @@ pub(crate) enum Call {
     },
     Defragment,
     DisarmNoSpace,
+    /// Raises NOSPACE for this member, to stop all writes.
+    Freeze(u64),
 }
 
 /// How a client reads a range.
@@ -172,14 +174,15 @@ impl<K: Kv, L: Lease, M: Maintenance> Services<K, L, M> {
     /// Disarms the alarms of all members, as `etcdctl alarm disarm` does.
     async fn disarm_no_space(&self) -> Result<(), Status> {
         for alarm in self.handle.alarms().iter() {
-            let request = AlarmRequest {
-                action: AlarmAction::Deactivate.into(),
-                member_id: alarm.member_id,
-                alarm: AlarmType::Nospace.into(),
-            };
-            self.maintenance.alarm(self.wire(ReadPath::Unary, request)).await?;
+            self.change_no_space(AlarmAction::Deactivate, alarm.member_id).await?;
         }
         Ok(())
+    }
+
+    async fn change_no_space(&self, action: AlarmAction, member_id: u64) -> Result<(), Status> {
+        let request =
+            AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() };
+        self.maintenance.alarm(self.wire(ReadPath::Unary, request)).await.map(drop)
     }
 }
 
@@ -212,6 +215,10 @@ impl<K: Kv, L: Lease, M: Maintenance> Api for Services<K, L, M> {
                         .defragment(self.wire(ReadPath::Unary, DefragmentRequest {}));
                     done.await.map(|_| Success::Done)
                 }
+                Call::Freeze(member_id) => self
+                    .change_no_space(AlarmAction::Activate, member_id)
+                    .await
+                    .map(|()| Success::Done),
                 Call::DisarmNoSpace => self.disarm_no_space().await.map(|()| Success::Done),
             }
         })

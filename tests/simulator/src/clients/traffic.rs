@@ -256,7 +256,7 @@ impl Traffic {
             Call::GrantLease { id, sent, .. } | Call::RenewLease { id, sent } => {
                 self.lease_answered(&call, (id, sent), answer)
             }
-            Call::Defragment | Call::DisarmNoSpace => {
+            Call::Defragment | Call::DisarmNoSpace | Call::Freeze(_) => {
                 let error = answer.err().map(|error| error.to_string());
                 self.record.trace.line(format_args!("{call:?}: {error:?}"));
                 Ok(())
@@ -415,7 +415,7 @@ fn all_keys(revision: i64) -> Request {
     Request::Range(RangeRequest { key, range_end, revision, ..RangeRequest::default() })
 }
 
-pub(super) fn call(member: &RunningMember, calls: &mut PendingCalls, call: Call, path: ReadPath) {
+pub(crate) fn call(member: &RunningMember, calls: &mut PendingCalls, call: Call, path: ReadPath) {
     let future = member.api.clone().call(call.clone(), path);
     calls.push(call, future);
 }

@@ -36,6 +36,8 @@ struct Sums {
     live_bytes: u64,
     /// The tombstones of the keys that this revision has left deleted. A compaction at this revision keeps them.
     kept_tombstone_bytes: u64,
+    /// The values that this revision has deleted.
+    deleted_bytes: u64,
 }
 
 impl StoreSize {
@@ -61,11 +63,12 @@ impl SizeHistory {
         if self.revision() >= model.revision() {
             return None;
         }
-        let mut sums = self.at(self.revision());
+        let mut sums = Sums { deleted_bytes: 0, ..self.at(self.revision()) };
         let mut kept_tombstones = BTreeMap::new();
         for (key, version) in model.changes_at(self.revision() + 1) {
             let bytes = row_bytes(&key, &version);
-            sums.live_bytes -= self.live_bytes_by_key.remove(&key).unwrap_or(0);
+            let hidden_bytes = self.live_bytes_by_key.remove(&key).unwrap_or(0);
+            sums.live_bytes -= hidden_bytes;
             if version.kv.is_some() {
                 sums.put_bytes += bytes;
                 sums.live_bytes += bytes;
@@ -73,6 +76,7 @@ impl SizeHistory {
                 self.live_bytes_by_key.insert(key, bytes);
             } else {
                 sums.tombstone_bytes += bytes;
+                sums.deleted_bytes += hidden_bytes;
                 kept_tombstones.insert(key, bytes);
             }
         }
@@ -88,6 +92,11 @@ impl SizeHistory {
         let put_bytes = cut.live_bytes + now.put_bytes - cut.put_bytes;
         let tombstone_bytes = cut.kept_tombstone_bytes + now.tombstone_bytes - cut.tombstone_bytes;
         StoreSize { used_bytes: put_bytes + tombstone_bytes, live_bytes: now.live_bytes, put_bytes }
+    }
+
+    /// Returns the bytes of the values that `revision` has deleted.
+    pub(crate) fn deleted_bytes(&self, revision: i64) -> u64 {
+        self.at(revision).deleted_bytes
     }
 
     fn at(&self, revision: i64) -> Sums {

@@ -1,4 +1,5 @@
-//! A new member reads the leader's history over a slow link, so no compaction can free it meanwhile.
+//! A new member reads the leader's history over a slow link, so no compaction can free it meanwhile. A slow backup
+//! does the same, for a limited time.
 
 use std::cell::Cell;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -13,12 +14,15 @@ use quorate_harness::process::links::Shape;
 use quorate_harness::process::{Ports, Program, Server};
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
+use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, MemberAddRequest,
+    SnapshotRequest, SnapshotResponse,
 };
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
 use tonic::transport::Channel;
 
 use super::{
@@ -43,16 +47,25 @@ struct Joining {
 
 impl Joining {
     fn start(bytes_per_second: u64) -> Result<Self> {
-        Self::start_with(with_setting(), 88, bytes_per_second)
+        Self::start_with(with_setting(), 0, 88, bytes_per_second)
     }
 
-    /// The history takes `percent` of the quota.
-    fn start_with(program: Program, percent: usize, bytes_per_second: u64) -> Result<Self> {
+    /// The store takes `percent` of the quota, and its live data at least `live_percent`.
+    fn start_with(
+        program: Program,
+        live_percent: usize,
+        percent: usize,
+        bytes_per_second: u64,
+    ) -> Result<Self> {
         let program = program.with(&["--strict-reconfig-check=false"]);
         let cluster = Cluster::start_direct(&program, 3)?;
         let leader = cluster.leader()?;
         let urls = cluster.urls_from_leader()?;
-        rewrite(&Client::open(&urls[0])?, WRITES_PER_QUOTA * percent / 100)?;
+        let client = Client::open(&urls[0])?;
+        for key in 0..WRITES_PER_QUOTA * live_percent / 100 {
+            client.put(&format!("live/{key}"), vec![b'v'; VALUE_BYTES])?;
+        }
+        rewrite(&client, WRITES_PER_QUOTA * (percent - live_percent) / 100)?;
 
         let ports = Ports::free()?;
         let relay =
@@ -103,20 +116,37 @@ async fn write_small(url: &str) -> Outcome {
     }
 }
 
-/// Rewrites a key with values of `value_bytes`. Ends only with a failure.
-async fn flood(channel: Channel, value_bytes: usize) -> Outcome {
-    loop {
-        put(&channel, "flood".into(), value_bytes).await?;
+/// The puts come through a follower, which has compacted and cannot see why the leader does not compact again.
+#[test]
+fn pods_pass_a_joining_member_up_to_150_percent_and_then_cut_it_off() -> Outcome {
+    const POD_BYTES: usize = 10_000;
+    const USED: &str = "etcd_mvcc_db_total_size_in_use_in_bytes";
+    let it = Joining::start_with(with_setting(), 72, 72, 100_000)?;
+    let leader = &it.cluster[it.leader];
+    let channel = it.relay.block_on(connect(&it.urls[1]))?;
+    let put_pods = || {
+        let pods = try_join_all((0..10).map(|_| put(&channel, "pod".into(), POD_BYTES)));
+        // The whole transfer would take two minutes.
+        it.relay.block_on(async { anyhow::Ok(tokio::time::timeout(DEADLINE / 6, pods).await??) })
+    };
+    while (leader.metric(USED)? as usize) < QUOTA_BYTES * 148 / 100 {
+        ensure!(!it.leader_has_logged("state snapshot not sent"), "the transfer was cut early");
+        put_pods()?;
     }
+    for _ in 0..QUOTA_BYTES / 10 / (10 * POD_BYTES) {
+        put_pods()?;
+    }
+    ensure!((leader.metric(USED)? as usize) < QUOTA_BYTES * 152 / 100);
+    assert_never_alarmed(&it.cluster);
+    Ok(())
 }
 
-/// The flood comes through a follower, which has compacted and cannot see why the leader does not compact again.
 #[test]
-fn flood_waits_for_a_joining_member_while_small_writes_go_on() -> Outcome {
-    let it = Joining::start(700_000)?;
+fn member_joins_while_writes_take_the_store_beyond_its_quota() -> Outcome {
+    let it = Joining::start(1_500_000)?;
+    rewrite(&Client::open(&it.urls[1])?, WRITES_PER_QUOTA / 2)?;
     runtime()?.block_on(async {
         tokio::select! {
-            failed = flood(connect(&it.urls[1]).await?, VALUE_BYTES) => failed,
             failed = try_join_all(it.urls.iter().map(|url| write_small(url))) => failed.map(drop),
             sent = until(|| it.leader_has_logged("sent a state snapshot")) => sent,
         }
@@ -150,7 +180,7 @@ fn flood_of_small_writes_cuts_the_transfer_off() -> Outcome {
 /// The client compacts after each write, so only the transfer keeps any history.
 #[test]
 fn receiver_slower_than_the_writes_raises_no_alarm_without_the_setting() -> Outcome {
-    let it = Joining::start_with(without_setting(), 30, 100_000)?;
+    let it = Joining::start_with(without_setting(), 0, 30, 100_000)?;
     let client = Client::open(&it.urls[0])?;
     let mut pace = it.relay.block_on(async { tokio::time::interval(PACE) });
     for _ in 0..WRITES_PER_QUOTA * 5 / 2 {
@@ -190,15 +220,32 @@ async fn revoke_leases(url: &str) -> Outcome {
     }
 }
 
+/// Reads a backup at about 1 MB/s. Ends only with a failure.
+async fn read_slowly(mut backup: Streaming<SnapshotResponse>) -> Outcome {
+    let mut interval = tokio::time::interval(PACE);
+    loop {
+        interval.tick().await;
+        let mut bytes = 0;
+        while bytes < 200_000 {
+            bytes += backup.message().await?.context("the backup has ended")?.blob.len();
+        }
+    }
+}
+
 /// The connection has more large writes in flight than it may have waiting.
 #[test]
 fn lease_of_the_flooder_lives_through_a_long_wait() -> Outcome {
-    let wait = Duration::from_secs(if cfg!(long) { 30 } else { 12 });
-    let mut it = Joining::start(100_000)?;
+    // Longer than the lease, and shorter than the time for which a backup may delay writes.
+    let wait = Duration::from_secs(7);
+    let cluster = Cluster::start_direct(&with_setting(), 3)?;
+    let urls = cluster.urls_from_leader()?;
+    rewrite(&Client::open(&urls[0])?, WRITES_PER_QUOTA * 88 / 100)?;
     let written_at = Cell::new(Instant::now());
     let refusals = Cell::new(0);
     runtime()?.block_on(async {
-        let channel = connect(&it.urls[1]).await?;
+        let mut maintenance = MaintenanceClient::new(connect(&urls[0]).await?);
+        let backup = maintenance.snapshot(SnapshotRequest {}).await?.into_inner();
+        let channel = connect(&urls[0]).await?;
         let write = async |_| -> Outcome {
             let mut retries = tokio::time::interval(Duration::from_secs(2));
             loop {
@@ -213,19 +260,21 @@ fn lease_of_the_flooder_lives_through_a_long_wait() -> Outcome {
             }
         };
         let outlast = async {
-            until(|| written_at.get().elapsed() >= wait).await?;
-            it.learner.kill()?;
+            tokio::select! {
+                failed = read_slowly(backup) => failed?,
+                waited = until(|| written_at.get().elapsed() >= wait) => waited?,
+            }
             until(|| written_at.get().elapsed() < wait).await
         };
         tokio::select! {
             biased;
             failed = keep_alive(channel.clone()) => failed,
             failed = try_join_all((0..40).map(write)) => failed.map(drop),
-            failed = revoke_leases(&it.urls[0]) => failed,
+            failed = revoke_leases(&urls[1]) => failed,
             resumed = outlast => resumed,
         }
     })?;
     assert!(refusals.get() > 0);
-    assert_never_alarmed(&it.cluster);
+    assert_never_alarmed(&cluster);
     Ok(())
 }

@@ -1,5 +1,7 @@
-//! `--quorate-compact-when-full`: while live data fits, no write fails for lack of space.
+//! Early compaction: while live data fits, no write fails for lack of space.
 
+mod defaults;
+mod deletions;
 mod joining;
 
 use std::time::{Duration, Instant};
@@ -32,12 +34,16 @@ const VALUE_BYTES: usize = 500_000;
 const WRITES_PER_QUOTA: usize = QUOTA_BYTES / VALUE_BYTES;
 const NO_SPACE: &str = "database space exceeded";
 
-fn without_setting() -> Program {
+fn with_defaults() -> Program {
     quorate().patient().with(&[&format!("--quota-backend-bytes={QUOTA_BYTES}")])
 }
 
+fn without_setting() -> Program {
+    with_defaults().with(&["--quorate-compact-when-full=false"])
+}
+
 fn with_setting() -> Program {
-    without_setting().with(&[SETTING])
+    with_defaults().with(&[SETTING])
 }
 
 async fn put(channel: &Channel, key: String, value_bytes: usize) -> Result<i64, tonic::Status> {

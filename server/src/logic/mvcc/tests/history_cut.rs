@@ -69,6 +69,22 @@ fn cut_passes_a_mass_deletion_only_if_the_older_history_is_not_enough() {
     }
 }
 
+#[test]
+fn compaction_is_real_at_each_revision_that_a_write_has_made() {
+    let mut keys = KeySpace::new(Limits::window(0));
+    for change in [(0, Some(1)), (1, Some(1)), (0, None), (1, Some(2))] {
+        apply(&mut keys, &[change]);
+    }
+    assert!(!keys.has_real_compaction());
+    for revision in 2..=5 {
+        keys.compact(revision).unwrap();
+        keys.take_unflushed(0);
+        keys.flushed(5, &[]);
+        keys.compact_step(usize::MAX, None);
+        assert!(keys.has_real_compaction(), "revision {revision}");
+    }
+}
+
 proptest! {
     #[test]
     fn cut_is_the_oldest_revision_that_frees_the_goal(

@@ -1,4 +1,4 @@
-//! The scenario of `--quorate-compact-when-full`: floods of large and small writes meet a small quota.
+//! The scenario of early compaction: floods of large and small writes meet a small quota.
 //!
 //! Each seed first plays one of the [`situations`] in an otherwise healthy cluster. Then the usual clients and faults
 //! begin, while floods, backups and mass deletions come and go at random. In the end, the store must heal by itself.
@@ -9,7 +9,7 @@
 //!   all members have the setting.
 //! - The cluster compacts by itself only from 90 % on, with at least 5 % of history and less than 95 % of live data, and
 //!   not far above its quota.
-//! - Such a compaction keeps half of the history's bytes.
+//! - Such a compaction keeps half of the history's bytes, and passes a mass deletion only if writes need its space.
 //! - The store stays bounded.
 
 mod load;
@@ -221,6 +221,12 @@ impl Run {
         (0..self.machines.len()).filter(|at| self.is_listed(self.machines[*at].id())).collect()
     }
 
+    /// Returns the most alarms that any running member has.
+    fn count_alarms(&self) -> usize {
+        let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
+        processes.map(|process| process.handle.alarms().len()).max().unwrap_or(0)
+    }
+
     fn any_member(&mut self) -> usize {
         let members = self.members();
         *self.rng.pick(&members)
@@ -303,12 +309,27 @@ impl Run {
         quota_bytes: u64,
         has_setting: impl Fn(usize) -> bool,
     ) -> Result<(), Violation> {
+        let when_full = |at| if has_setting(at) { WhenFull::Compacts } else { WhenFull::Refuses };
+        self.restart_all_with(quota_bytes, when_full)
+    }
+
+    fn restart_all_with(
+        &mut self,
+        quota_bytes: u64,
+        when_full: impl Fn(usize) -> WhenFull,
+    ) -> Result<(), Violation> {
+        let is_compacted_by_client =
+            self.traffic.asked_compactions.contains(&self.promise().compacted());
+        let has_setting = |at| match when_full(at) {
+            WhenFull::Compacts => true,
+            WhenFull::CompactsAfterClient => is_compacted_by_client,
+            WhenFull::Refuses => false,
+        };
         for at in 0..self.machines.len() {
             self.stop(at)?;
             let plan = self.machines[at].node.member.plan_mut();
             plan.quota_bytes = Some(quota_bytes);
-            plan.when_full =
-                Some(if has_setting(at) { WhenFull::Compacts } else { WhenFull::Refuses });
+            plan.when_full = Some(when_full(at));
         }
         let members = self.members();
         let settings =
@@ -332,13 +353,20 @@ impl Run {
         self.end_writers()?;
         self.delete_ballast()?;
 
-        let has_room = |run: &Self| {
-            let mut processes = run.machines.iter().filter_map(|machine| machine.process.as_ref());
-            processes.all(|process| process.handle.alarms().is_empty())
-                && !run.promise().is_compaction_due()
-        };
-        let has_room = self.run_until(HEALING_US, has_room)?;
-        self.demand(has_room, "a full store heals within 30 s")?;
+        let deadline_us = self.now_us + HEALING_US;
+        let is_disarmed = self.run_until(HEALING_US, |run| run.count_alarms() == 0)?;
+        self.demand(is_disarmed, "a full store heals within 30 s")?;
+
+        // Without an alarm, only a write starts a compaction.
+        if self.promise().is_compaction_due() {
+            let at = self.any_member();
+            self.store().load.add_writers(at, Kind::Paced, 1);
+            let has_room =
+                |run: &Self| run.count_alarms() == 0 && !run.promise().is_compaction_due();
+            let has_room = self.run_until(deadline_us.saturating_sub(self.now_us), has_room)?;
+            self.demand(has_room, "a full store heals within 30 s")?;
+            self.end_writers()?;
+        }
         self.settle()?;
         let refusals = self.traffic.no_space_total;
         self.store().promise.renew(refusals);

@@ -1,4 +1,4 @@
-//! The promises of `--quorate-compact-when-full` that hold at every moment.
+//! The promises of early compaction that hold at every moment.
 //!
 //! The numbers here are those of the manual, and the bytes are those of the model. The server's own constants and counts
 //! stay out, so that a mistake in them shows.
@@ -46,6 +46,8 @@ struct Period {
     compacted: i64,
     /// The newest revision that a leader may have had in this period.
     last_revision: i64,
+    /// An alarm was raised in this period, so tombstones counted against the quota.
+    had_alarm: bool,
 }
 
 impl Settings {
@@ -68,7 +70,7 @@ impl Promise {
     pub(super) fn new(settings: Settings) -> Self {
         Self {
             sizes: SizeHistory::default(),
-            periods: vec![Period { settings, compacted: -1, last_revision: 1 }],
+            periods: vec![Period { settings, compacted: -1, last_revision: 1, had_alarm: false }],
             lease_bytes_max: 0,
             may_refuse: false,
             refusals: 0,
@@ -116,12 +118,12 @@ impl Promise {
         self.sizes.size(current.min(self.sizes.revision()), compacted)
     }
 
-    /// Returns whether the leader has to compact, whatever its leases take.
+    /// Returns whether the leader has to compact after a write, whatever its leases take.
     pub(super) fn is_compaction_due(&self) -> bool {
         let size = self.size();
         let settings = self.settings();
         self.compacted() < self.sizes.revision()
-            && settings.is_nearly_full(size.live_bytes, size.history_bytes(), 0)
+            && settings.is_nearly_full(size.live_bytes, size.put_bytes - size.live_bytes, 0)
             && size.live_bytes + self.lease_bytes_max < settings.share(95)
     }
 
@@ -141,6 +143,7 @@ impl Promise {
         }
         self.periods.last_mut().expect("a period lasts").last_revision = model.revision();
         self.note_compactions(newest.revisions, asked)?;
+        self.periods.last_mut().expect("a period lasts").had_alarm |= !newest.alarms.is_empty();
 
         let size = self.size();
         let has_refused = std::mem::replace(&mut self.refusals, refusals) < refusals;
@@ -171,7 +174,7 @@ impl Promise {
         if !asked.contains(&now.compacted) {
             self.check_early_compaction(now.compacted)?;
         }
-        self.periods.push(Period { compacted: now.compacted, ..before });
+        self.periods.push(Period { compacted: now.compacted, had_alarm: false, ..before });
         Ok(())
     }
 
@@ -181,12 +184,20 @@ impl Promise {
         let states = self.periods.iter().flat_map(|period| {
             (revision..=period.last_revision).map(move |current| (period, current))
         });
-        let mut due =
-            states.filter(|(period, current)| self.may_compact(period, *current)).peekable();
-        let invariant = if due.peek().is_none() {
+        let due =
+            Vec::from_iter(states.filter(|(period, current)| self.may_compact(period, *current)));
+        let halving = Vec::from_iter(
+            due.iter().filter(|(period, current)| self.is_half(period, *current, revision)),
+        );
+        let invariant = if due.is_empty() {
             "history stays until the store is nearly full of it"
-        } else if !due.any(|(period, current)| self.is_half(period, current, revision)) {
+        } else if halving.is_empty() {
             "an early compaction keeps half of the history"
+        } else if !halving
+            .iter()
+            .any(|(period, current)| self.needs_deletions(period, *current, revision))
+        {
+            "a mass deletion stays until writes need its space"
         } else {
             return Ok(());
         };
@@ -205,8 +216,23 @@ impl Promise {
             && size.put_bytes <= settings.far_above_bytes()
     }
 
+    fn is_mass_deletion(&self, period: &Period, revision: i64) -> bool {
+        self.sizes.deleted_bytes(revision) >= period.settings.share(5)
+    }
+
+    /// Returns whether the store would have stayed nearly full, had the compaction stopped before any mass deletion.
+    fn needs_deletions(&self, period: &Period, current: i64, revision: i64) -> bool {
+        let size = self.sizes.size(current, period.compacted);
+        let counted_bytes = if period.had_alarm { size.used_bytes } else { size.put_bytes };
+        let taken = period.compacted.max(0) + 1..=revision;
+        taken.filter(|taken| self.is_mass_deletion(period, *taken)).all(|deletion| {
+            let freed_bytes = size.used_bytes - self.sizes.size(current, deletion - 1).used_bytes;
+            counted_bytes + self.lease_bytes_max >= period.settings.share(90) + freed_bytes
+        })
+    }
+
     /// Returns whether `revision` is the first one that frees half of the history. If the store would still be nearly
-    /// full then, the compaction may also take the next halves.
+    /// full then, the compaction may also take the next halves. It may stop earlier before a mass deletion.
     fn is_half(&self, period: &Period, current: i64, revision: i64) -> bool {
         let size = self.sizes.size(current, period.compacted);
         let kept_bytes = |compacted| self.sizes.size(current, compacted).history_bytes();
@@ -216,8 +242,9 @@ impl Promise {
             least_bytes /= 2;
         }
         let tolerance_bytes = size.history_bytes() / TOLERANCE_DIVISOR;
-        let frees_enough =
-            revision == current || kept_bytes(revision) <= half_bytes + tolerance_bytes;
+        let frees_enough = revision == current
+            || self.is_mass_deletion(period, revision + 1)
+            || kept_bytes(revision) <= half_bytes + tolerance_bytes;
         frees_enough && kept_bytes(revision - 1) + tolerance_bytes >= least_bytes
     }
 }

@@ -6,16 +6,18 @@ use quorate_proto::etcdserverpb::CompactionRequest;
 use super::QUOTA_BYTES;
 use super::load::{Kind, LARGE_BYTES_MAX, SMALL_BYTES_MAX};
 use crate::clients::tasks::Tasks;
+use crate::clients::traffic::call;
+use crate::clients::{Call, ReadPath};
 use crate::cluster::run::Run;
 use crate::cluster::situations::SECOND_US;
 use crate::invariants::Violation;
-use crate::member::plan::log_limits;
+use crate::member::plan::{WhenFull, log_limits};
 use crate::model::Request;
 
 type Situation = fn(&mut Run) -> Result<(), Violation>;
 
 /// The seeds take turns. The number is prime, so that each situation meets each size of a cluster.
-pub(super) const SITUATIONS: [Situation; 11] = [
+pub(super) const SITUATIONS: [Situation; 13] = [
     Run::stalled_flusher,
     Run::much_live_data,
     Run::skewed_history,
@@ -27,14 +29,15 @@ pub(super) const SITUATIONS: [Situation; 11] = [
     Run::live_data_fills_store,
     Run::wrong_quotas,
     Run::leader_without_setting,
+    Run::mistaken_deletion,
+    Run::frozen_store_without_settings,
 ];
 
 const PERCENT: u64 = QUOTA_BYTES / 100;
 /// A write that waits for nothing takes less than this, also beside a flood.
 const PASSING_US: u64 = 3 * SECOND_US;
-/// The times for which a backup and a state transfer may delay writes, as the manual says.
+/// The time for which a backup may delay writes, as the manual says.
 const BACKUP_DELAY_US: u64 = 10 * SECOND_US;
-const TRANSFER_DELAY_US: u64 = 4 * SECOND_US;
 /// The timeout of a request. A follower waits this long for a leader that shows no sign of compacting.
 const TIMEOUT_US: u64 = 7 * SECOND_US;
 /// The time that the cluster may need to free space, once nothing delays the compaction.
@@ -122,8 +125,7 @@ impl Run {
         self.demand(!self.load().has_backup(), "the store stays bounded")
     }
 
-    /// A flood of large writes waits for a slow state transfer, for longer than a request's timeout. A flood of small
-    /// writes ends that transfer.
+    /// Writes through any member pass a slow state transfer up to 150 % of the quota, and then end that transfer.
     fn joining_member(&mut self) -> Result<(), Violation> {
         if self.machines.len() < 3 {
             return self.backup_of_leader();
@@ -133,6 +135,9 @@ impl Run {
             machine.node.member.plan_mut().log = log_limits(2000);
         }
         self.restart_all(QUOTA_BYTES, |_| true)?;
+        // With much live data, the followers exceed their quota too, although they have compacted.
+        let live_percent = *self.rng.pick(&[1, 72, 72]);
+        self.grow_live_data(live_percent)?;
         self.write_until(Kind::Large, |run| run.size().used_bytes >= 60 * PERCENT)?;
         self.store().holds_transfers = true;
         let lost = self.follower()?;
@@ -142,26 +147,65 @@ impl Run {
         let serving =
             Vec::from_iter(self.members().into_iter().filter(|at| self.machines[*at].is_ready));
 
-        self.flood(&serving, Kind::Large, 1);
-        self.flood(&[leader], Kind::Paced, 1);
+        let writer = *self.rng.pick(&serving);
+        let kind = *self.rng.pick(&[Kind::Large, Kind::Large, Kind::Small]);
+        self.flood(&[writer], kind, 2);
         let has_freed = |run: &Self| {
             run.machines[leader]
                 .process
                 .as_ref()
                 .is_some_and(|process| process.handle.view().begun_compaction() > 0)
         };
-        self.await_step("the flood has waited", |run| {
-            run.has_waited(Kind::Large, TIMEOUT_US + PASSING_US) || has_freed(run)
-        })?;
-        self.demand(!has_freed(self), "a flood of large writes ends no state transfer")?;
-        self.demand(!self.has_waited(Kind::Paced, PASSING_US), "small writes pass a flood")?;
+        let is_late = |run: &Self| run.has_waited(kind, PASSING_US + SECOND_US);
+        self.await_step("the transfer is cut off", |run| has_freed(run) || is_late(run))?;
+        self.demand(has_freed(self), "writes pass a state transfer")?;
+        let has_grown = self.promise().size_since(-1).put_bytes >= 149 * PERCENT;
+        self.demand(has_grown, "writes end a state transfer only at 150 %")
+    }
 
-        self.flood(&[leader], Kind::Small, 3);
-        let delay_us_max = TRANSFER_DELAY_US + PASSING_US;
-        self.await_step("the transfer is cut off", |run| {
-            has_freed(run) || run.has_waited(Kind::Small, delay_us_max)
-        })?;
-        self.demand(has_freed(self), "a state transfer delays small writes for at most 4 s")
+    /// The tombstones of a mistaken deletion fill the store. Neither they nor a few writes cost its values, or a backup.
+    fn mistaken_deletion(&mut self) -> Result<(), Violation> {
+        let (old_percent, live_percent) = *self.rng.pick(&[(0, 53), (30, 36), (0, 92)]);
+        self.write_until(Kind::Large, |run| run.size().used_bytes >= old_percent * PERCENT)?;
+        self.grow_live_data(live_percent)?;
+        let leader = self.leader()?;
+        let store = self.full_store.as_mut().expect("the scenario has a full store");
+        store.load.begin_backup(leader, &self.machines[leader], true);
+        let before_deletion = self.traffic.checker.history().model().revision();
+        self.delete_ballast()?;
+        self.run_for(BACKUP_DELAY_US + COMPACTION_US)?;
+        self.demand(!self.has_compacted(), "a deletion starts no compaction")?;
+        self.demand(self.load().has_backup(), "a deletion ends no backup")?;
+        self.store().load.end_backups();
+
+        // The old history may go meanwhile.
+        self.write_until(Kind::Large, |run| run.size().put_bytes >= 80 * PERCENT)?;
+        self.run_for(COMPACTION_US)?;
+        let is_kept = self.promise().compacted() <= before_deletion;
+        self.demand(is_kept, "a mass deletion stays until writes need its space")?;
+        self.write_until(Kind::Large, |run| run.promise().compacted() > before_deletion)
+    }
+
+    /// Without any setting, history fills the store until a client compacts it. That client also freezes the store, and its
+    /// alarm outlasts the member's. The members keep their default settings for the rest of the run.
+    fn frozen_store_without_settings(&mut self) -> Result<(), Violation> {
+        self.restart_all_with(QUOTA_BYTES, |_| WhenFull::CompactsAfterClient)?;
+        self.write_until(Kind::Large, |run| run.traffic.no_space_total > 0)?;
+
+        let frozen = self.any_member();
+        self.call_leader(Call::Freeze(self.machines[frozen].id()))?;
+        let revision = self.traffic.checker.history().model().revision();
+        let compaction = Request::Compact(CompactionRequest { revision, physical: true });
+        self.send_to(self.leader()?, compaction)?;
+        self.end_writers()?;
+        self.restart_all_with(QUOTA_BYTES, |_| WhenFull::CompactsAfterClient)?;
+        self.store().promise.suspend();
+        self.run_for(4 * COMPACTION_US)?;
+        self.demand(self.count_alarms() == 1, "only the alarm of a member ends by itself")?;
+
+        self.call_leader(Call::DisarmNoSpace)?;
+        self.heal()?;
+        self.write_until(Kind::Large, |run| run.promise().compacted() > revision)
     }
 
     /// A leader whose flusher hangs still commits, but stops applying. So only its followers see that the store is full.
@@ -302,6 +346,15 @@ impl Run {
     fn demand_pinned_size(&self, bytes_max: u64) -> Result<(), Violation> {
         let fits = self.promise().size_since(-1).used_bytes <= bytes_max;
         self.demand(fits, "writes wait for a delayed compaction")
+    }
+
+    /// Makes a call to the leader, and runs until it has an answer.
+    fn call_leader(&mut self, made: Call) -> Result<(), Violation> {
+        let leader = self.leader()?;
+        let machine = &mut self.machines[leader];
+        let process = machine.process.as_ref().expect("a leader runs");
+        call(process, &mut machine.node.calls, made, ReadPath::Unary);
+        self.end_writers()
     }
 
     fn make_leader(&mut self, at: usize) -> Result<(), Violation> {
