@@ -46,7 +46,7 @@ fn flood_goes_on_unless_a_member_of_0_7_leads() -> Outcome {
 }
 
 #[test]
-fn compaction_by_a_client_counts_after_an_upgrade_and_a_freeze_stays() -> Outcome {
+fn compaction_by_a_client_counts_after_an_upgrade_and_the_release_ends_a_freeze() -> Outcome {
     let program = Program::quorate(released()?).patient().with(&["--quota-backend-bytes=16000000"]);
     let mut cluster = Cluster::start_direct(&program, 1)?;
     let client = Client::open(&cluster[0].url())?;

@@ -58,7 +58,7 @@ fn retention_turns_early_compaction_on_only_while_it_is_set() -> Outcome {
         let requests = stream::iter([request]).chain(stream::pending());
         let mut responses = watches.watch(requests).await?.into_inner();
         ensure!(responses.message().await?.is_some_and(|response| response.created));
-        Ok(responses)
+        anyhow::Ok(responses)
     })?;
 
     rewrite(&client, WRITES_PER_QUOTA + 1)?;

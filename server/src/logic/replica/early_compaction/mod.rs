@@ -163,7 +163,7 @@ pub(super) struct EarlyCompactor {
     /// The tick until which the leader's last [`Sign::HeldByTransfer`] counts.
     held_until_tick: u64,
     /// The tick from which a follower has been waiting for a compaction of its present leader.
-    awaited_since_tick: u64,
+    awaited_since_tick: Option<u64>,
     /// The tick at which this leader last proposed a compaction or a sign.
     proposed_tick: u64,
     last_sign: Sign,
@@ -229,7 +229,7 @@ impl EarlyCompactor {
             reserve_spent_bytes: 0,
             may_exceed_quota: false,
             held_until_tick: 0,
-            awaited_since_tick: 0,
+            awaited_since_tick: None,
             proposed_tick: 0,
             last_sign: Sign::Delayed,
             stalled_at_index: None,
@@ -305,7 +305,7 @@ impl EarlyCompactor {
             }
             CommandKind::KeptValue | CommandKind::Other => return,
         }
-        self.awaited_since_tick = now_tick;
+        self.awaited_since_tick = None;
     }
 
     /// Gives small writes their reserve back, because a compaction has just freed space in the index.
@@ -320,7 +320,7 @@ impl EarlyCompactor {
 
     /// Returns whether this follower has needed a compaction for the timeout of a request, and its leader has sent none.
     fn has_given_up(&self, now_tick: u64) -> bool {
-        now_tick - self.awaited_since_tick >= self.request_ticks
+        self.awaited_since_tick.is_some_and(|since| now_tick - since >= self.request_ticks)
     }
 }
 
@@ -474,9 +474,9 @@ impl EarlyCompactor {
     fn time_leader(&mut self, facts: &Facts, room: &Room) {
         let is_due = self.limits.needs_compaction(room.fill) && self.is_demanded(facts);
         let follows = facts.has_caught_up && !facts.is_leader;
-        if !is_due || room.is_compacting || !follows {
-            self.awaited_since_tick = facts.now_tick;
-        }
+        let awaits_leader = is_due && !room.is_compacting && follows;
+        let since_tick = self.awaited_since_tick.unwrap_or(facts.now_tick);
+        self.awaited_since_tick = awaits_leader.then_some(since_tick);
     }
 
     /// Shows the followers why this leader does not compact: each election timeout, and at once if the reason changes.

@@ -174,5 +174,5 @@ fn follower_exceeds_its_quota_only_while_its_leader_is_held() {
     };
     assert_eq!(judge_after(Sign::HeldByTransfer, 69), Ruling::Admit);
     assert_eq!(judge_after(Sign::Delayed, 0), Ruling::Wait);
-    assert_eq!(judge_after(Sign::HeldByTransfer, 70), Ruling::Refuse);
+    assert_eq!(judge_after(Sign::HeldByTransfer, 71), Ruling::Refuse);
 }
