@@ -53,7 +53,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Cluster {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its quota.
-          action: Delete keys, compact the history, or raise `--quota-backend-bytes`. The cluster refuses writes at 100 %.
+          action: Delete keys, compact the history, or raise the quota. The cluster refuses writes at 100 %.
           runbook: docs/monitoring.md#quoratequotaalmostused
       # Only the leader counts an early compaction. The alert ends 15 minutes after the last one.
       - alert: QuorateHistoryShortened
@@ -61,7 +61,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Cluster {{ $labels.cluster }} has compacted its history early, because its store was almost full.
-          action: Run `quorate ctl top --sort written`. Stop the client that writes too much, or raise `--quota-backend-bytes`.
+          action: Run `quorate ctl top --sort written`. Stop the client that writes too much, or raise the quota.
           runbook: docs/monitoring.md#quoratehistoryshortened
       - alert: QuoratePrefixQuotaAlmostUsed
         expr: >-

@@ -1,5 +1,6 @@
 //! Runs one member: reads the settings, recovers the state from disk, serves clients, stops in order.
 
+mod backend_quota;
 mod cluster;
 mod corruption;
 mod damage;
@@ -11,6 +12,7 @@ pub(crate) mod preflight;
 mod quotas;
 mod ready_gate;
 mod recover_file;
+mod reload;
 mod repair;
 mod rollback;
 mod roster;
@@ -31,6 +33,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use self::backend_quota::BackendQuotaReloader;
 use self::damage::DamageMonitor;
 use self::ready_gate::ReadyGate;
 use self::withdrawal::Withdrawal;
@@ -180,7 +183,10 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     };
     log_recovery(&setup, &recovered.report);
 
-    let options = options::options(config, &setup, recovered.wal.segment_bytes())?;
+    let quota = BackendQuotaReloader::open(config, &setup, &recovered.report);
+    let quota_bytes =
+        quota.as_ref().map(BackendQuotaReloader::quota_bytes).or(config.storage.quota_bytes);
+    let options = options::options(config, &setup, recovered.wal.segment_bytes(), quota_bytes)?;
     if let Some(snapshot) = recovered.data_dir.identity().and_then(backup::restored_from) {
         peers.require_snapshot(snapshot);
     }
@@ -189,6 +195,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     recovered.store.set_compression_once_accepted(options::compression(config));
     let member = runtime::start_with(&setup, recovered, options, metrics.clone(), network)?;
     let handle = member.handle.clone();
+    quota.map(|quota| quota.start(handle.clone(), metrics.clone())).transpose()?;
     redirect_clients(config, &handle, &listeners);
     let monitor =
         DamageMonitor::new(setup.clone(), handle.clone(), peers.clone(), marker, &metrics);

@@ -10,11 +10,10 @@ use super::{
     AutoCompaction, AutoDisarm, CLIENT_THREADS_MAX, Config, ConfigError, CorruptionChecks,
     FeatureGate, Http2Config, LimitConfig, ListenAddr, ListenConfig, MemberConfig,
     MembershipConfig, MonitorConfig, ProgressInterval, RaftConfig, StorageConfig, TlsConfig,
-    features, first_start, mistakes, process_memory, tls, value,
+    backend_quota, features, first_start, mistakes, process_memory, tls, value,
 };
 use crate::telemetry::{LogConfig, LogFormat, LogOutput, Rotation, TraceConfig};
 
-const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
 /// Above this quota etcd warns, and so does Quorate.
 const QUOTA_BYTES_USUAL_MAX: u64 = 8 << 30;
 const REQUEST_BYTES_USUAL_MAX: usize = 10 << 20;
@@ -81,6 +80,7 @@ fn read(settings: &Settings, mut notices: Vec<String>) -> Config {
         limits: limits(settings, &mut notices),
         storage,
         auto_compaction,
+        backend_quota_file: backend_quota::file(settings),
         log: log(settings, &mut notices),
         traces: settings.keep(traces(settings)).flatten(),
         monitor: MonitorConfig {
@@ -325,10 +325,7 @@ fn storage(settings: &Settings, auto_compaction: AutoCompaction) -> StorageConfi
     }
     StorageConfig {
         wals_max: Some(settings.number("max-wals")).filter(|count| *count > 0),
-        quota_bytes: match settings.integer("quota-backend-bytes") {
-            0 => Some(QUOTA_BYTES_DEFAULT),
-            bytes => u64::try_from(bytes).ok(),
-        },
+        quota_bytes: backend_quota::of_flag(settings),
         auto_disarm: auto_disarm(settings),
         compacts_when_full: compacts_when_full(settings, auto_compaction),
         window_bytes: buffer_bytes("quorate-window-bytes"),

@@ -25,6 +25,7 @@
 //! ```
 
 mod auth;
+mod backend_quota;
 mod checks;
 mod cluster;
 mod features;
@@ -52,6 +53,7 @@ use std::time::Duration;
 use crate::telemetry::{LogConfig, LogDialect, TraceConfig};
 
 pub use auth::AuthConfig;
+pub(crate) use backend_quota::BackendQuotaFile;
 pub use checks::REQUEST_BYTES_MAX;
 pub use cluster::{InitialCluster, InitialMember, added_member_id};
 pub(crate) use cluster::{Members, parse_members};
@@ -93,6 +95,8 @@ pub struct Config {
     pub listen: ListenConfig,
     pub limits: LimitConfig,
     pub storage: StorageConfig,
+    /// The file that overrides the quota in `storage`, and may be in `--start-dir`.
+    pub(crate) backend_quota_file: Option<BackendQuotaFile>,
     pub auto_compaction: AutoCompaction,
     pub log: LogConfig,
     pub traces: Option<TraceConfig>,

@@ -37,11 +37,11 @@ pub(crate) struct QuotaFile {
     pub(crate) quotas: Vec<Quota>,
 }
 
-/// The place of the file.
+/// The place of this file, or of the file with the quota of the store.
 #[derive(Clone, Debug)]
 pub(crate) struct QuotaSource {
     pub(crate) path: PathBuf,
-    /// Whether a missing file means that there are no quotas.
+    /// Whether the file may be missing.
     is_optional: bool,
 }
 
@@ -76,21 +76,39 @@ pub(crate) fn wildcard_warning(prefix: &str) -> Option<String> {
 }
 
 /// Returns the file that the settings name.
-///
-/// A file that the flag names must be valid at the start. A member that restarts itself must stay up, so it only reports the fault.
 pub(super) fn source(settings: &Settings) -> Option<QuotaSource> {
-    if !settings.is_set(FLAG) {
-        let path = PathBuf::from(settings.text("start-dir")).join(FILE_IN_START_DIR);
-        return settings.is_set("start-dir").then_some(QuotaSource { path, is_optional: true });
-    }
-    let source = QuotaSource { path: settings.text(FLAG).into(), is_optional: false };
-    if !settings.is_own_restart {
-        settings.keep(source.read().and_then(|bytes| source.parse(bytes.as_deref())));
-    }
-    Some(source)
+    QuotaSource::find(settings, FLAG, FILE_IN_START_DIR, |source, bytes| {
+        source.parse(Some(bytes)).map(drop)
+    })
 }
 
 impl QuotaSource {
+    /// Returns the file that `flag` names, or else the optional file `name` in `--start-dir`.
+    ///
+    /// A file that the flag names must pass `check` at the start. A member that restarts itself must stay up, so it only
+    /// reports the fault.
+    pub(super) fn find(
+        settings: &Settings,
+        flag: &str,
+        name: &str,
+        check: impl Fn(&Self, &[u8]) -> Result<(), ConfigError>,
+    ) -> Option<Self> {
+        if !settings.is_set(flag) {
+            let path = PathBuf::from(settings.text("start-dir")).join(name);
+            return settings.is_set("start-dir").then_some(Self::optional(path));
+        }
+        let source = Self { path: settings.text(flag).into(), is_optional: false };
+        if !settings.is_own_restart {
+            settings
+                .keep(source.read().and_then(|bytes| check(&source, &bytes.unwrap_or_default())));
+        }
+        Some(source)
+    }
+
+    pub(crate) fn optional(path: PathBuf) -> Self {
+        Self { path, is_optional: true }
+    }
+
     /// Returns the bytes of the file, or `None` if an optional file is missing.
     pub(crate) fn read(&self) -> Result<Option<Vec<u8>>, ConfigError> {
         match file::bytes_of(&self.path) {
@@ -109,7 +127,7 @@ impl QuotaSource {
         Ok(QuotaFile { version, quotas: quotas.map_err(|why| self.error(&why))? })
     }
 
-    fn error(&self, why: &str) -> ConfigError {
+    pub(crate) fn error(&self, why: &str) -> ConfigError {
         ConfigError(format!("cannot read the quota file {}: {why}", self.path.display()))
     }
 }

@@ -100,15 +100,16 @@ pub(crate) fn setup(config: &Config, fs: SharedFs) -> io::Result<Setup> {
     })
 }
 
+/// Returns the options of a member that starts with a quota of `quota_bytes`.
 pub(super) fn options(
     config: &Config,
     setup: &Setup,
     segment_bytes: u64,
+    quota_bytes: Option<u64>,
 ) -> io::Result<AllOptions> {
     let election = election_timeout(config);
-    let quota_bytes = config.storage.quota_bytes;
     let released = Options {
-        replica: replica_config(config, setup, segment_bytes)?,
+        replica: replica_config(config, setup, segment_bytes, quota_bytes)?,
         tick: config.raft.heartbeat,
         first_request_id: first_request_id(setup.member.id, random()?),
         request_bytes_max: config.limits.request_bytes_max,
@@ -122,7 +123,7 @@ pub(super) fn options(
         index_file_interval_bytes: INDEX_FILE_INTERVAL_BYTES,
     };
     let flush_scale_max = process_memory::limit_bytes() as u64 / MEMORY_BYTES_PER_FLUSH_SCALE;
-    Ok(AllOptions { released, space_limits: space_limits(config), flush_scale_max })
+    Ok(AllOptions { released, space_limits: space_limits(config, quota_bytes), flush_scale_max })
 }
 
 /// Returns the compression of a member. The operator, whose members have `--start-dir`, says "off" by omitting the setting.
@@ -137,9 +138,9 @@ pub(super) fn state_storage(config: &Config, data_dir: &DataDir) -> StateStorage
 }
 
 /// Returns the limits of early compaction, if the member has a quota and its settings allow early compaction.
-fn space_limits(config: &Config) -> Option<SpaceLimits> {
+fn space_limits(config: &Config, quota_bytes: Option<u64>) -> Option<SpaceLimits> {
     let is_allowed = config.storage.compacts_when_full != Some(false);
-    let quota_bytes = config.storage.quota_bytes.filter(|_| is_allowed)?;
+    let quota_bytes = quota_bytes.filter(|_| is_allowed)?;
     Some(SpaceLimits::new(quota_bytes, config.limits.request_bytes_max as u64))
 }
 
@@ -147,6 +148,7 @@ fn replica_config(
     config: &Config,
     setup: &Setup,
     segment_bytes: u64,
+    quota_bytes: Option<u64>,
 ) -> io::Result<replica::Config> {
     let raft = &config.raft;
     let ticks = |duration: Duration| {
@@ -156,8 +158,7 @@ fn replica_config(
     let election = election_timeout(config);
     let batch_bytes = (config.storage.cache_bytes / FLUSH_CACHE_SHARE).max(1 << 20);
     // Without a quota, a low disk still raises the alarm.
-    let disarm_below_bytes =
-        SpaceLimits::disarm_below_bytes(config.storage.quota_bytes.unwrap_or(u64::MAX));
+    let disarm_below_bytes = SpaceLimits::disarm_below_bytes(quota_bytes.unwrap_or(u64::MAX));
     let auto_disarm = config.storage.auto_disarm;
     let log = log_limits(process_memory::limit_bytes());
     Ok(replica::Config {

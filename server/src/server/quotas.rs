@@ -4,23 +4,19 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::config::{ConfigError, QuotaSource, wildcard_warning};
+use super::reload::{Contents, FileWatch};
+use crate::config::{QuotaSource, wildcard_warning};
 use crate::member::api::context::Context;
 use crate::member::quota::QuotaUsage;
 use crate::telemetry::Metrics;
 
-/// The time between two reads of the file. A change takes two equal reads, so a half-written file is rarely seen.
-const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which quotas outlast their optional file. The operator and a kubelet each need up to 90 s to bring it back.
 const ABSENCE_MAX: Duration = Duration::from_mins(4);
 const NEARLY_FULL_PERCENT: u128 = 80;
-
-/// The result of [`QuotaSource::read`].
-type Contents = Result<Option<Vec<u8>>, ConfigError>;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Fill {
@@ -47,23 +43,15 @@ pub(super) async fn start(source: QuotaSource, context: Context) -> io::Result<(
 
 impl QuotaReloader {
     fn run(mut self, loaded_sender: oneshot::Sender<()>) {
-        let mut loaded = self.source.read();
-        self.load(&loaded);
+        let mut watch = FileWatch::new(self.source.clone(), ABSENCE_MAX);
+        self.load(watch.contents());
         // The receiver is gone if the process was stopped meanwhile.
         let _ = loaded_sender.send(());
-        let mut last_read = loaded.clone();
-        let mut changed = Instant::now();
         loop {
             self.publish();
-            std::thread::sleep(RELOAD_INTERVAL);
-            let read = self.source.read();
-            if read != last_read {
-                changed = Instant::now();
-            } else if read != loaded && has_settled(&read, changed.elapsed()) {
-                self.load(&read);
-                loaded = read.clone();
+            if watch.poll() {
+                self.load(watch.contents());
             }
-            last_read = read;
         }
     }
 
@@ -114,11 +102,6 @@ impl QuotaReloader {
             set_metrics(metrics, prefix, None);
         }
     }
-}
-
-/// Returns whether contents count that have been the same for this long.
-fn has_settled(contents: &Contents, unchanged: Duration) -> bool {
-    *contents != Ok(None) || unchanged >= ABSENCE_MAX
 }
 
 /// Sets the metrics of a prefix, or removes them.
@@ -175,16 +158,4 @@ fn log_fill(QuotaUsage { quota, sums, .. }: &QuotaUsage, fill: Fill) {
         warn_only = quota.warns_only,
         "a prefix uses 80 % of its quota or more"
     );
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quotas_outlast_only_a_short_absence() {
-        assert!(has_settled(&Ok(Some(b"quotas: []".to_vec())), Duration::ZERO));
-        assert!(!has_settled(&Ok(None), Duration::from_mins(3)));
-        assert!(has_settled(&Ok(None), Duration::from_mins(5)));
-    }
 }

@@ -1,4 +1,4 @@
-//! Early compaction and the NOSPACE alarm beside members of older releases.
+//! Early compaction, the NOSPACE alarm and a changing quota beside members of older releases.
 
 use std::time::Instant;
 
@@ -73,4 +73,37 @@ fn compaction_by_a_client_counts_after_an_upgrade_and_the_release_ends_a_freeze(
     };
     assert_eq!(disarmed, [7]);
     Client::open(&cluster[0].url())?.put("a", "v").map(drop)
+}
+
+/// A member of release 0.8 would raise NOSPACE at the quota of its flag.
+#[test]
+fn raised_quota_waits_for_a_member_of_0_8() -> Outcome {
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, "4Mi")?;
+    let flag = format!("--quorate-backend-quota-file={}", file.path().display());
+    let program = Program::quorate(released()?).patient().with(&["--quota-backend-bytes=4Mi"]);
+    let mut cluster = Cluster::start_direct(&program, MEMBERS)?;
+    let upgrade = |cluster: &mut Cluster, member: usize| {
+        cluster.terminate(member)?;
+        cluster.as_mut()[member].set_binary(&current());
+        cluster.respawn_with(member, &[&flag])?;
+        cluster.wait_healthy(member)
+    };
+    upgrade(&mut cluster, 0)?;
+    upgrade(&mut cluster, 1)?;
+
+    std::fs::write(&file, "8Mi")?;
+    let old_id = format!("{:x}", cluster.status(2)?.header.unwrap_or_default().member_id);
+    let awaits_old = |line: &str| line.contains("the raised quota waits") && line.contains(&old_id);
+    let deadline = Instant::now() + COMMAND_DEADLINE;
+    while !cluster[0].log().lines().any(awaits_old) {
+        anyhow::ensure!(Instant::now() < deadline, "{}", cluster[0].log());
+        std::thread::sleep(POLL);
+    }
+    assert_eq!(cluster.status(0)?.db_size_quota, 4 << 20);
+
+    upgrade(&mut cluster, 2)?;
+    cluster.wait_log(0, "the quota of the store has changed")?;
+    assert_eq!(cluster.status(0)?.db_size_quota, 8 << 20);
+    Ok(())
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::backend_quota::QuotaReport;
 use super::compaction::AutoCompaction;
 use super::divergence::{DigestQuestion, DigestReport};
 use crate::logic::auth::{Access, AuthError, Author};
@@ -85,6 +86,10 @@ pub enum Event {
     PeerDigests { id: u64, report: Box<DigestReport> },
     /// The keys of this member, which has received them from a donor, were compared with those of another member.
     CopyCompared { id: u64, is_equal: bool },
+    /// The file with the quota of the store was loaded. With `needs_room`, a raise waits for the disks of the voters.
+    QuotaFile { quota_bytes: u64, needs_room: bool },
+    /// Another member has reported its quota, or has connected without a report.
+    PeerQuota { id: u64, report: Option<QuotaReport> },
     /// Free space was checked.
     FreeSpace { is_low: bool },
     /// The log is durable up to and including the [`Persist`] with this [`sync`](Persist::sync) number.

@@ -21,6 +21,7 @@
 //! [`SurvivorWait`] precedes the replica: it decides whether a starting member leaves a lost cluster.
 
 mod apply;
+mod backend_quota;
 mod compaction;
 mod contact;
 mod disks;
@@ -57,6 +58,7 @@ use crate::logic::mvcc::{Rows, Sizes};
 use crate::logic::state_machine::{Alarm, FatalError, Member, Restored, StateMachine};
 
 use apply::Progress;
+use backend_quota::BackendQuota;
 use compaction::CompactionWaits;
 use divergence::Divergence;
 use early_compaction::EarlyCompactor;
@@ -68,6 +70,8 @@ use no_space::NoSpaceAlarm;
 use proposals::Proposals;
 use reads::Reads;
 
+pub use backend_quota::QuotaReport;
+pub(crate) use backend_quota::{AwaitedVoter, NO_QUOTA, QuotaStatus};
 pub use compaction::AutoCompaction;
 pub(crate) use compaction::RevisionAge;
 pub(crate) use contact::Contact;
@@ -191,6 +195,7 @@ pub struct Replica {
     leases: Leases,
     flushing: Flushing,
     leadership: Leadership,
+    quota: BackendQuota,
     no_space: NoSpaceAlarm,
     /// `None` without a quota, or if the settings forbid early compaction.
     early: Option<EarlyCompactor>,
@@ -240,6 +245,7 @@ impl Replica {
             leases: Leases::new(config.lease, view.bounds()),
             flushing: Flushing::new(config.flush, generation, applied_index),
             leadership: Leadership::new(config.auto_compaction),
+            quota: BackendQuota::new(config.member.id, NO_QUOTA),
             no_space: NoSpaceAlarm::new(
                 config.member.id,
                 config.disarm_below_bytes,
@@ -301,6 +307,10 @@ impl Replica {
             }
             Event::PeerDigests { id, report } => self.take_digests(id, *report)?,
             Event::CopyCompared { id, is_equal } => self.divergence.copy_compared(id, is_equal),
+            Event::QuotaFile { quota_bytes, needs_room } => {
+                self.quota.configure(quota_bytes, needs_room)
+            }
+            Event::PeerQuota { id, report } => self.take_quota_report(id, report),
             Event::FreeSpace { is_low } => self.take_free_space(is_low, effects),
             Event::Persisted { sync } => self.consensus.persisted(sync),
             Event::Flushed { generation, applied_index } => {
@@ -328,7 +338,7 @@ impl Replica {
     ///    note the contact with the leader or the quorum.
     /// 9. Free memory: trim the raft log, compact history, and evict flushed rows. Each is a short step, so
     ///    that requests do not wait.
-    /// 10. Work towards an early compaction, if the store is nearly full.
+    /// 10. Decide which quota counts. Work towards an early compaction, if the store is nearly full.
     /// 11. Flush if it is due. The batch then contains the deletions of step 9 as well.
     ///
     /// # Errors
@@ -348,6 +358,7 @@ impl Replica {
         self.campaign_if_alone(effects);
         self.update_contact();
         self.free_memory();
+        self.follow_quota();
         self.compact_early();
         self.flush_if_due(effects);
         Ok(())

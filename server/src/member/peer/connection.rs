@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_proto::quoratepb::peer_client::PeerClient;
-use quorate_proto::quoratepb::{ListMembersReply, ListMembersRequest, PingRequest, RaftReply};
+use quorate_proto::quoratepb::{Greeting, ListMembersReply, ListMembersRequest, RaftReply};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -29,7 +29,8 @@ use super::queue::Lane;
 use super::restored::SHUNNED;
 use super::security::Dial;
 use super::{
-    ANSWER_BYTES_MAX, Connected, Peer, Peers, SILENCE_MAX, beat, disks, level, progress, rollback,
+    ANSWER_BYTES_MAX, Connected, Peer, Peers, SILENCE_MAX, beat, disks, level, progress, reports,
+    rollback,
 };
 use crate::config::is_same_address;
 use crate::logic::replica::Event;
@@ -248,9 +249,9 @@ impl Sender<'_> {
                 Err(reply.map_or_else(|status| self.refused(called, status), |_| closed_by_peer()))
             }
             next = self.successor(link) => next,
-            never = measure_round_trips(PeerClient::new(channel.clone()), peer) => match never {},
+            never = measure_round_trips(PeerClient::new(channel.clone()), peer, handle) => match never {},
             never = fetch_digests(peer.id, handle) => match never {},
-            never = disks::fetch(PeerClient::new(channel.clone()), peer.id, handle.disks()) => match never {},
+            never = disks::fetch(PeerClient::new(channel.clone()), peer.id, handle) => match never {},
         }
     }
 
@@ -334,7 +335,8 @@ impl Sender<'_> {
             connector.handshake_failure().map_or_else(|| status.into(), at_url)
         })?;
         let (requests, queued) = mpsc::channel(REQUESTS_AHEAD);
-        let greeting = Some(peers.greeting(peer.id));
+        let quota = Some(reports::own_quota(handle));
+        let greeting = Some(Greeting { quota, ..peers.greeting(peer.id) });
         // Cannot fail: the receiver exists, and the channel is empty.
         let _ = requests.send(QueuedRequest { greeting, ..Default::default() }).await;
         let refused = |status| self.refused(&called, status);
@@ -448,13 +450,17 @@ async fn fetch_digests(peer_id: u64, handle: &Handle) -> Infallible {
     }
 }
 
-async fn measure_round_trips(mut client: PeerClient<Channel>, peer: &Peer) -> Infallible {
+async fn measure_round_trips(
+    mut client: PeerClient<Channel>,
+    peer: &Peer,
+    handle: &Handle,
+) -> Infallible {
     let mut pings = tokio::time::interval(PING_INTERVAL);
     loop {
         pings.tick().await;
         let sent = Instant::now();
         // HTTP/2 notices a dead connection. An older peer does not know this call.
-        if client.ping(PingRequest {}).await.is_ok() {
+        if reports::ping(&mut client, peer.id, handle).await.is_ok() {
             peer.counts.round_trip_seconds.observe(sent.elapsed().as_secs_f64());
         }
     }

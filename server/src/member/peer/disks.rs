@@ -5,14 +5,13 @@
 
 use std::convert::Infallible;
 
-use quorate_proto::quoratepb::PingRequest;
 use quorate_proto::quoratepb::peer_client::PeerClient;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
-use super::beat;
+use super::{beat, reports};
 use crate::logic::replica::{DiskReport, Rating, Syncs};
-use crate::member::runtime::DiskReports;
+use crate::member::runtime::handle::Handle;
 
 /// The value is a list of numbers. A later release may append more.
 const REPORT_KEY: &str = "quorate-disk";
@@ -23,14 +22,14 @@ const RATINGS: [Rating; 4] = [Rating::Normal, Rating::Suspect, Rating::Slow, Rat
 pub(super) async fn fetch(
     mut client: PeerClient<Channel>,
     peer_id: u64,
-    reports: &DiskReports,
+    handle: &Handle,
 ) -> Infallible {
     loop {
-        if reports.wants_report(peer_id)
-            && let Ok(reply) = client.ping(PingRequest {}).await
+        if handle.disks().wants_report(peer_id)
+            && let Ok(reply) = reports::ping(&mut client, peer_id, handle).await
             && let Some(report) = read(reply.metadata())
         {
-            reports.receive(peer_id, report);
+            handle.disks().receive(peer_id, report);
         }
         beat::next().await;
     }

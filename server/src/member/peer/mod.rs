@@ -33,6 +33,7 @@ mod port;
 mod progress;
 mod queue;
 mod repair;
+mod reports;
 mod restored;
 mod rollback;
 mod security;

@@ -23,7 +23,9 @@ use super::join::Search;
 use super::progress::{self, Arrivals};
 use super::repair::{self, Awaited, TICKET_KEY};
 use super::state::{self, Receiver, StateStorage};
-use super::{PeerSecurity, Peers, SILENCE_MAX, Shared, connection, convert, disks, level, port};
+use super::{
+    PeerSecurity, Peers, SILENCE_MAX, Shared, connection, convert, disks, level, port, reports,
+};
 use crate::config::ListenAddr;
 use crate::logic::consensus::Message;
 use crate::logic::replica::{PeerData, PeerState};
@@ -320,6 +322,7 @@ impl PeerRpc for Service {
         let first = requests.message().await?.unwrap_or_default();
         let greeting = member.check(first.greeting).await?;
         member.peers.refuse_leftover(&greeting, &member.handle).await?;
+        reports::take_quota(greeting.from, greeting.quota, &member.handle);
         let (replies, outgoing) = mpsc::channel(2);
         let accepted =
             RaftReply { version: env!("CARGO_PKG_VERSION").to_owned(), apply_level: APPLY_LEVEL };
@@ -373,9 +376,10 @@ impl PeerRpc for Service {
     }
 
     async fn ping(&self, _: Request<PingRequest>) -> Result<Response<PingReply>, Status> {
-        let mut reply = Response::new(PingReply::default());
-        repair::write_report(self.member.get().map(|member| &member.handle), reply.metadata_mut());
-        if let Some(report) = self.member.get().and_then(|member| member.handle.disks().own()) {
+        let handle = self.member.get().map(|member| &member.handle);
+        let mut reply = Response::new(handle.map(reports::ping_reply).unwrap_or_default());
+        repair::write_report(handle, reply.metadata_mut());
+        if let Some(report) = handle.and_then(|handle| handle.disks().own()) {
             disks::write(report, reply.metadata_mut());
         }
         Ok(reply)

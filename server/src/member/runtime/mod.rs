@@ -7,6 +7,7 @@
 //! - [`DiskReports`] carries the comparison of the members' disks between the threads.
 //! - `bump` raises the revision of a member that continues a lost cluster alone.
 //! - `pacing` decides when background writes yield to the WAL.
+//! - `quota_report` tells the other threads and the logs which quota counts.
 //! - `room_report` tells waiting writes and the logs about the room in the store.
 //! - `repair` replaces a damaged state store by the state of a peer.
 //! - `revision_ages` lets automatic compaction continue after a restart.
@@ -22,6 +23,7 @@ mod log;
 mod log_reader;
 mod owner;
 mod pacing;
+mod quota_report;
 pub(crate) mod recovery;
 #[doc(hidden)]
 pub mod repair;
@@ -40,7 +42,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::logic::mvcc::{DamagedRow, Rows, RowsError};
-use crate::logic::replica::{self, Fatal, LogLimits, Replica, SpaceLimits};
+use crate::logic::replica::{self, Fatal, LogLimits, NO_QUOTA, Replica, SpaceLimits};
 use crate::logic::state_machine::{CommandError, FatalError, RestoreError};
 use crate::logic::watch::Hub;
 use crate::member::runtime::handle::{Handle, Parts, PeerNetwork, Watches};
@@ -78,7 +80,7 @@ pub struct Options {
     pub fragment_bytes: usize,
     /// The most memory for the newest watch events, in bytes.
     pub watch_log_bytes_max: usize,
-    /// The quota of the store, in bytes.
+    /// The quota of the store at the start, in bytes.
     pub quota_bytes: Option<u64>,
     /// See [`Parts::request_timeout`].
     pub request_timeout: Option<Duration>,
@@ -287,7 +289,6 @@ pub fn assemble(
         peers,
         first_id: options.first_request_id,
         request_bytes_max: options.request_bytes_max,
-        quota_bytes: options.quota_bytes,
         request_timeout: options.request_timeout,
         lease_ttl_min_s: options.lease_ttl_min_s,
         defragment: Box::new(move |done| drop(rewrites.send(Work::Rewrite(done)))),
@@ -300,7 +301,6 @@ pub fn assemble(
     status.member_id.store(setup.member.id, Ordering::Relaxed);
     status.sizes.db_file_bytes.store(size(store.space().file_bytes), Ordering::Relaxed);
     handle.publish_compressed(store.is_compressed());
-    status.sizes.quota_bytes.store(size(options.quota_bytes.unwrap_or(0)), Ordering::Relaxed);
     let mut log = log::LogWriter::new(wal, metrics.clone()).reporting_to(&handle);
     log.pacing = pacing::Pacing::new(store.pacer());
     let files_cluster_id = recovery::files_cluster_id(setup, &data_dir);
@@ -318,9 +318,12 @@ pub fn assemble(
         u32::try_from(options.replica.consensus.election_ticks).unwrap_or(u32::MAX);
     let tick_elapsed_max = options.tick.saturating_mul(election_ticks);
     let disks = DiskMonitor::new(setup.fs.clone(), &data_dir);
+    let mut replica = Replica::new(options.replica, recovered_replica, view, rows)?;
+    replica.start_quota(options.quota_bytes.unwrap_or(NO_QUOTA));
+    handle.publish_quota(replica.quota_status());
     Ok(Assembled {
         core: Core {
-            replica: Replica::new(options.replica, recovered_replica, view, rows)?,
+            replica,
             log,
             log_reader: log_reader::LogReader::new(&data_dir),
             timings: Timings::new(&metrics, options.slow_apply),

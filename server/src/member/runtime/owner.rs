@@ -18,6 +18,7 @@ use super::flusher_thread::{ABANDON_TIMEOUT, FlusherThread};
 use super::leader_log::LeaderLog;
 use super::log::{LogWriter, SegmentJob};
 use super::log_reader::{LogReader, ReadJob, ReaderThread};
+use super::quota_report;
 use super::revision_ages::AgeRecorder;
 use super::room_report;
 use super::thread::Thread;
@@ -27,8 +28,8 @@ use super::{Core, RunError};
 use crate::logic::consensus::ConfState;
 use crate::logic::lease::Lessor;
 use crate::logic::replica::{
-    AutoCompaction, Effect, Event, LogLimits, Persist, Published, RaftState, Replica, Reply,
-    RequestId,
+    AutoCompaction, Effect, Event, LogLimits, Persist, Published, QuotaStatus, RaftState, Replica,
+    Reply, RequestId,
 };
 use crate::logic::state_machine::{Alarm, FlushBatch};
 use crate::member::runtime::handle::{Appended, Batch, Handle, Stop, Waiter};
@@ -65,6 +66,7 @@ pub struct Owner<B> {
     /// The effects that are not performed yet.
     effects: Vec<Effect>,
     published: Published,
+    published_quota: QuotaStatus,
     is_stopping: bool,
 }
 
@@ -231,6 +233,7 @@ impl<B: BackgroundWork> Owner<B> {
         handle.publish_divergence(replica.divergence_status());
         room_report::publish(&mut replica, &handle);
         Self {
+            published_quota: replica.quota_status(),
             replica,
             handle,
             log,
@@ -307,6 +310,7 @@ impl<B: BackgroundWork> Owner<B> {
         self.replica.handle(Event::Tick { elapsed_ms }, &mut self.effects)?;
         self.replica.tick_room(self.handle.tick_room(elapsed_ms));
         self.replica.tick_kept_log(self.handle.space_left(), &mut self.effects);
+        quota_report::measure(&mut self.replica, &self.handle);
         self.replica.tick_divergence()?;
         self.handle.publish_divergence(self.replica.divergence_status());
         self.log.compare_disks(&mut self.replica, &self.handle, elapsed_ms);
@@ -396,6 +400,7 @@ impl<B: BackgroundWork> Owner<B> {
             if let Some(lineage) = self.replica.take_changed_lineage() {
                 self.handle.peers().set_lineage(lineage);
             }
+            quota_report::publish(&self.replica, &self.handle, &mut self.published_quota);
             room_report::publish(&mut self.replica, &self.handle);
             self.publish(turn);
             self.handle.publish_contact(&self.replica, self.tick_clock.total_ms);

@@ -26,7 +26,7 @@ pub(super) fn publish(replica: &mut Replica, handle: &Handle) {
             size_bytes = room.fill.used_bytes,
             quota_bytes,
             "the store is far above its quota, so this member keeps the history and refuses writes with NOSPACE; correct \
-             --quota-backend-bytes, or run `quorate ctl compaction` if you have lowered the quota on purpose"
+             the quota, or run `quorate ctl compaction` if you have lowered the quota on purpose"
         );
     }
 }

@@ -13,6 +13,7 @@
 //! D/member/repair.json   the marker of a corrupt or repaired state store
 //! D/member/peers         the peer URLs, for a repair
 //! D/member/revision-ages the ages of revisions, for automatic compaction
+//! D/member/own-quota     the last quota from the quota file
 //! D/member/snap/db       a text that keeps etcd from using the data dir
 //! ```
 //!

@@ -257,6 +257,10 @@ impl Run {
                 let receiver = &mut self.machines[ends.1];
                 if let (Content::Raft(message), Some(process)) = (&content, &receiver.process) {
                     self.network.pass_lineage(from, &process.handle);
+                    // A server has this report from the greeting of the stream, and from its pings.
+                    if let Some(sender) = &sender {
+                        process.handle.take_quota_report(from.id, Some(sender.quota_report()));
+                    }
                     ask_witness(
                         &process.handle,
                         receiver.node.member.caller(),

@@ -325,6 +325,11 @@ impl Run {
         }
         let machine = &self.machines[at];
         let Some(process) = &machine.process else { return };
+        for peer in self.machines.iter().filter(|peer| machine.is_connected(peer.id())) {
+            if let Some(answering) = &peer.process {
+                process.handle.take_quota_report(peer.id(), Some(answering.handle.quota_report()));
+            }
+        }
         for (other, report) in self.reports() {
             let peer = &self.machines[other];
             let answers = machine.is_connected(peer.id()) && peer.frozen_until_us.is_none();

@@ -1,5 +1,6 @@
 //! Early compaction: while live data fits, no write fails for lack of space.
 
+mod changing_quota;
 mod defaults;
 mod deletions;
 mod joining;

@@ -308,6 +308,18 @@ impl EarlyCompactor {
         self.awaited_since_tick = None;
     }
 
+    /// Takes another quota, and judges the store as at a start. So a mistyped quota costs no history at run time either.
+    pub(super) fn change_quota(&mut self, quota_bytes: u64) {
+        self.limits.quota_bytes = quota_bytes;
+        self.is_starting = true;
+        self.is_far_above = false;
+        self.spared_at = None;
+        if matches!(self.phase, Phase::Searching(_)) {
+            // The goal of the search came from the former quota.
+            self.phase = Phase::Idle;
+        }
+    }
+
     /// Gives small writes their reserve back, because a compaction has just freed space in the index.
     pub(super) fn renew_reserve(&mut self) {
         self.reserve_spent_bytes = 0;

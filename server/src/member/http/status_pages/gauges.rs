@@ -18,6 +18,10 @@ pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
     raise(&raft.proposals_failed, status.raft.proposals_failed.load(Relaxed));
     raise(&raft.leader_changes, status.raft.leader_changes.load(Relaxed));
     space.quota_bytes.set(status.sizes.quota_bytes.load(Relaxed));
+    // As above, no quota is 0.
+    space
+        .quota_configured_bytes
+        .set(handle.quota_status().configured_bytes.try_into().unwrap_or(0));
     if member_id != 0 {
         raft.id.with_label_values(&[format!("{member_id:x}").as_str()]).set(1);
     }

@@ -37,7 +37,7 @@ impl Handle {
 
     pub(in crate::member::runtime) fn space_left(&self) -> SpaceLeft {
         let is_disk_tight = self.shared.storage.facts.is_tight.load(Relaxed);
-        SpaceLeft { is_disk_tight, quota_bytes: self.shared.parts.quota_bytes }
+        SpaceLeft { is_disk_tight, quota_bytes: self.quota_bytes() }
     }
 
     pub(in crate::member::runtime) fn publish_tight_disk(&self, is_tight: bool) {

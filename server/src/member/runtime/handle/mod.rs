@@ -7,6 +7,7 @@
 
 mod activity;
 mod admission;
+mod backend_quota;
 mod contact;
 mod disks;
 mod divergence;
@@ -86,8 +87,6 @@ pub struct Parts {
     pub first_id: u64,
     /// The largest command, in bytes.
     pub request_bytes_max: usize,
-    /// The quota of the store, in bytes.
-    pub quota_bytes: Option<u64>,
     /// The longest wait for a reply of the owner, except to a compaction. The owner itself expires requests by
     /// its ticks; this limit also holds while the owner hangs in a sync. `None` sets no timer.
     pub request_timeout: Option<Duration>,
@@ -117,6 +116,7 @@ struct Shared {
 struct StorageReports {
     disks: Arc<DiskReports>,
     facts: disks::DiskFacts,
+    quota: backend_quota::SharedQuota,
     health: StoreHealth,
 }
 
@@ -191,6 +191,7 @@ impl Handle {
             storage: StorageReports {
                 disks: Arc::default(),
                 facts: disks::DiskFacts::default(),
+                quota: backend_quota::SharedQuota::default(),
                 health,
             },
             timeline: Timeline::default(),
@@ -563,7 +564,7 @@ impl Handle {
     pub(super) fn limit_delay_of_compaction(&self) {
         /// A store is nearly full with less than a quarter of its quota free, and less than this.
         const FREE_BYTES_MAX: u64 = 512 << 20;
-        let quota_bytes = self.shared.parts.quota_bytes.unwrap_or(u64::MAX);
+        let quota_bytes = self.quota_bytes().unwrap_or(u64::MAX);
         let free_bytes = quota_bytes.saturating_sub(self.counted_bytes());
         let has_alarm = self.alarms().iter().any(|alarm| alarm.kind == AlarmKind::NoSpace);
         if has_alarm || free_bytes == 0 {
@@ -594,7 +595,7 @@ impl Handle {
     /// enough: a command adds at most its own bytes and some overhead.
     fn fits_quota(&self, command: &Bytes) -> bool {
         const NEAR_BYTES: u64 = 1 << 20;
-        let Some(quota_bytes) = self.shared.parts.quota_bytes else { return true };
+        let Some(quota_bytes) = self.quota_bytes() else { return true };
         if self.compacts_when_full() {
             // `Handle::take_space` has judged each command of a client that adds to the store.
             return true;
@@ -635,7 +636,6 @@ pub(crate) mod tests {
             peers: Arc::new(Peers::new(1, &Member::default(), metrics)),
             first_id: 1,
             request_bytes_max: 1 << 20,
-            quota_bytes: None,
             request_timeout,
             lease_ttl_min_s: 2,
             defragment: Box::new(drop),

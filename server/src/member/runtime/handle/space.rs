@@ -276,7 +276,7 @@ impl Handle {
     /// Returns whether a compaction still has rows to delete while the store is at 90 % of its quota or more.
     pub(in crate::member::runtime) fn deletes_near_quota(&self, sizes: Sizes) -> bool {
         let is_near = |quota_bytes: u64| sizes.total_bytes >= quota_bytes / 10 * 9;
-        sizes.total_bytes > sizes.in_use_bytes && self.shared.parts.quota_bytes.is_some_and(is_near)
+        sizes.total_bytes > sizes.in_use_bytes && self.quota_bytes().is_some_and(is_near)
     }
 
     pub(in crate::member::runtime) fn count_early_compaction(&self) {

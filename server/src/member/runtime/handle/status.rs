@@ -68,7 +68,7 @@ pub struct SizeStatus {
     pub db_size_in_use_bytes: AtomicI64,
     /// Size of the file of the state store.
     pub db_file_bytes: AtomicI64,
-    /// 0 if there is no quota.
+    /// The quota that counts now, or 0 if there is none.
     pub quota_bytes: AtomicI64,
 }
 

@@ -14,6 +14,7 @@
 
 mod load;
 mod promise;
+mod quota;
 mod situations;
 
 use quorate_seeds::Rng;

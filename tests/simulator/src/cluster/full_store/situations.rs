@@ -249,7 +249,7 @@ impl Run {
     /// A mistyped quota costs no history, while a quota that was lowered by less refuses no write.
     fn wrong_quotas(&mut self) -> Result<(), Violation> {
         self.write_until(Kind::Large, |run| run.size().used_bytes >= 83 * PERCENT)?;
-        self.restart_all(20 * PERCENT, |_| true)?;
+        self.set_quota(20 * PERCENT)?;
         self.write_until(Kind::Paced, |run| run.traffic.no_space_total > 0)?;
         self.run_for(COMPACTION_US)?;
 
@@ -267,14 +267,27 @@ impl Run {
                 "a mistyped quota costs no history",
             )?;
         }
-        self.restart_all(QUOTA_BYTES, |_| true)?;
+        self.set_quota(QUOTA_BYTES)?;
         self.heal()?;
 
         self.write_until(Kind::Large, |run| run.size().used_bytes >= 83 * PERCENT)?;
-        self.restart_all(45 * PERCENT, |_| true)?;
+        self.set_quota(45 * PERCENT)?;
         self.flood(&self.members(), Kind::Large, 1);
         self.run_for(COMPACTION_US)?;
         self.heal()?;
+        self.set_quota(QUOTA_BYTES)?;
+
+        // One member has an eighth of the quota, and may lead. The promise keeps the quota of the others.
+        if self.members().len() > 1 {
+            let mistaken = self.any_member();
+            self.restart_with_quota(mistaken, QUOTA_BYTES / 8)?;
+            if self.rng.percent(70) {
+                self.make_leader(mistaken)?;
+            }
+            self.flood(&self.members(), Kind::Large, 1);
+            self.run_for(COMPACTION_US)?;
+            self.end_writers()?;
+        }
         self.restart_all(QUOTA_BYTES, |_| true)
     }
 

@@ -1,0 +1,42 @@
+//! Carries the facts that members tell each other beside Raft, in the reply to each `Ping`.
+//!
+//! A member asks on its own connection to the listed URL, so a copy of a peer cannot report in that peer's name.
+
+use quorate_proto::quoratepb::peer_client::PeerClient;
+use quorate_proto::quoratepb::{self as pb, PingReply, PingRequest};
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use crate::logic::replica::QuotaReport;
+use crate::member::runtime::handle::Handle;
+
+/// Pings a peer, and passes the reports in its reply to this member.
+pub(super) async fn ping(
+    client: &mut PeerClient<Channel>,
+    peer_id: u64,
+    handle: &Handle,
+) -> Result<Response<PingReply>, Status> {
+    let reply = client.ping(PingRequest {}).await?;
+    // A peer that is restarting sends no report, and its last one still counts.
+    if let Some(quota) = reply.get_ref().quota {
+        take_quota(peer_id, Some(quota), handle);
+    }
+    Ok(reply)
+}
+
+/// Returns the reports of this member.
+pub(super) fn ping_reply(handle: &Handle) -> PingReply {
+    PingReply { quota: Some(own_quota(handle)), ..PingReply::default() }
+}
+
+/// Returns this member's report on its quota.
+pub(super) fn own_quota(handle: &Handle) -> pb::QuotaReport {
+    let QuotaReport { quota_bytes, room_bytes } = handle.quota_report();
+    pb::QuotaReport { quota_bytes, room_bytes }
+}
+
+pub(super) fn take_quota(peer_id: u64, report: Option<pb::QuotaReport>, handle: &Handle) {
+    let report = report
+        .map(|pb::QuotaReport { quota_bytes, room_bytes }| QuotaReport { quota_bytes, room_bytes });
+    handle.take_quota_report(peer_id, report);
+}
