@@ -327,6 +327,7 @@
       metadata:
         annotations:
           note: pod
+          quorate.io/requested-bytes: "8589934592"
         labels:
           app.kubernetes.io/name: store
       spec:
@@ -353,6 +354,8 @@
             value: "true"
           - name: SNAPSHOT_REPORT
             value: /dev/termination-log
+          - name: SNAPSHOT_DATA_BYTES_MAX
+            value: "4294967296"
           - name: SNAPSHOT_OWNER
             value: shop/demo
           envFrom:

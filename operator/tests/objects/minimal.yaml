@@ -310,7 +310,8 @@
     backoffLimit: 10
     template:
       metadata:
-        annotations: {}
+        annotations:
+          quorate.io/requested-bytes: "1073741824"
         labels: {}
       spec:
         automountServiceAccountToken: false
@@ -328,6 +329,8 @@
           env:
           - name: SNAPSHOT_REPORT
             value: /dev/termination-log
+          - name: SNAPSHOT_DATA_BYTES_MAX
+            value: "2147483648"
           - name: SNAPSHOT_OWNER
             value: shop/demo
           envFrom: []
