@@ -66,17 +66,11 @@ pub(crate) const NEWER_BACKUP: &str = "NewerBackup";
 /// Returns the next status of a cluster.
 pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
     let Inputs { subject, seen, applied, choice, operator, now, .. } = *inputs;
-    let Subject { object, cluster, .. } = subject;
+    let Subject { object, children, cluster } = subject;
     let Observation { observed, start, replacement, .. } = seen;
     let old = &object.status_or_default();
     let generation = object.metadata.generation;
-    let volumes = Volumes {
-        cluster,
-        children: &subject.children,
-        live: LiveData::of(seen),
-        status: old,
-        now,
-    };
+    let volumes = Volumes { cluster, children, live: LiveData::of(seen), status: old, now };
     let limited = volumes.finding(applied.refused_expansion.as_deref());
     let situation = Situation {
         cluster,
@@ -109,18 +103,7 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
     {
         conditions[0].message = format!("cannot {}: {error}", step.what);
     }
-    let rotating = match &inputs.security.rotation {
-        Some(stage) => Finding::yes("RotationRuns", stage),
-        None => Finding::no("NoRotation", ""),
-    };
-    let newer_backup = newer_backup(cluster, start, old).map(|found| (NEWER_BACKUP, found));
-    for (type_, found) in newer_backup
-        .into_iter()
-        .chain(limited.map(|found| (STORAGE_LIMITED, found)))
-        .chain([("Secure", inputs.secure.clone()), ("RotatingCA", rotating)])
-    {
-        conditions.push(condition(&old.conditions, generation, type_, found, now));
-    }
+    conditions.extend(further_conditions(inputs, old, limited));
     origin::amend(&mut conditions, inputs, &old.conditions);
     conditions.extend(colocated(inputs, old));
     conditions.extend(applied.forecast.condition(&old.conditions, generation, now));
@@ -137,7 +120,7 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
         security: inputs.security.clone(),
         requests: requests::next(inputs, old, &conditions),
         conditions,
-        template: subject.children.edits.status.clone(),
+        template: children.edits.status.clone(),
         storage: volumes.record(restore_need(inputs, old)),
         restore: choice.restore.clone(),
         bootstrap,
@@ -150,6 +133,30 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
         revision_bound: Some(replacement.highest_revision).filter(|bound| *bound > 0),
         ..health
     }
+}
+
+/// Returns the conditions that do not depend on the plan. `limited` is the finding for [`STORAGE_LIMITED`].
+fn further_conditions(
+    inputs: &Inputs,
+    old: &ClusterStatus,
+    limited: Option<Finding>,
+) -> Vec<Condition> {
+    let Subject { object, cluster, .. } = inputs.subject;
+    let rotating = match &inputs.security.rotation {
+        Some(stage) => Finding::yes("RotationRuns", stage),
+        None => Finding::no("NoRotation", ""),
+    };
+    let findings = [
+        (NEWER_BACKUP, newer_backup(cluster, &inputs.seen.start, old)),
+        (STORAGE_LIMITED, limited),
+        ("Secure", Some(inputs.secure.clone())),
+        ("RotatingCA", Some(rotating)),
+    ];
+    let generation = object.metadata.generation;
+    let conditions = findings.into_iter().filter_map(|(type_, found)| {
+        Some(condition(&old.conditions, generation, type_, found?, inputs.now))
+    });
+    conditions.collect()
 }
 
 /// Returns the facts that the size of a restore's PVC depends on, for a new cluster or a restore under the same name.
