@@ -14,6 +14,9 @@
 //!
 //! A *mass deletion* is one revision that deletes many values. It may have been a mistake, which only those values can undo.
 //! So the search stops before a mass deletion, if the older history frees what writes need.
+//!
+//! Keys may also be deleted one by one. The search stops before a run of such revisions too, but only once it frees as much
+//! as a mass deletion has. Otherwise clients that delete keys all day would cause a compaction for each write.
 
 use super::KeySpace;
 use super::index::{FreedRow, ResumePosition};
@@ -37,7 +40,8 @@ pub(crate) struct CutGoal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Cut {
     pub(crate) revision: i64,
-    pub(crate) freed_bytes: u64,
+    /// The bytes that it frees, without tombstones.
+    pub(crate) freed_put_bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,8 +62,8 @@ pub(crate) struct HistoryCut {
     /// The result is in `first..=last`, or just before it.
     first: i64,
     last: i64,
-    /// The bytes that a compaction just before `first` frees.
-    earlier_bytes: u64,
+    /// What a compaction just before `first` frees.
+    earlier: Bucket,
     /// The parts of `first..=last`.
     buckets: Vec<Bucket>,
     position: Option<ResumePosition>,
@@ -70,6 +74,25 @@ struct Bucket {
     freed_bytes: u64,
     /// The part of `freed_bytes` in the last values of deleted keys.
     deleted_bytes: u64,
+    /// The part of `freed_bytes` that is no tombstone.
+    put_bytes: u64,
+}
+
+impl Bucket {
+    fn add(&mut self, other: Self) {
+        self.freed_bytes += other.freed_bytes;
+        self.deleted_bytes += other.deleted_bytes;
+        self.put_bytes += other.put_bytes;
+    }
+
+    /// Returns whether these revisions mostly delete keys.
+    fn is_deleting(self) -> bool {
+        self.deleted_bytes > 0 && self.deleted_bytes * 2 >= self.put_bytes
+    }
+
+    fn found_at(self, revision: i64) -> CutStep {
+        CutStep::Found(Cut { revision, freed_put_bytes: self.put_bytes })
+    }
 }
 
 impl HistoryCut {
@@ -83,7 +106,7 @@ impl HistoryCut {
         let last = keys.current_revision();
         assert!(first <= last, "a compaction advances by at least one revision");
         let buckets = vec![Bucket::default(); BUCKETS];
-        Self { goal, compacted, first, last, earlier_bytes: 0, buckets, position: None }
+        Self { goal, compacted, first, last, earlier: Bucket::default(), buckets, position: None }
     }
 
     /// Returns whether a compaction has been scheduled since the search began.
@@ -91,26 +114,27 @@ impl HistoryCut {
         keys.compact_revision() != self.compacted
     }
 
-    /// Does one step. The result is the newest revision if no compaction reaches the goal.
+    /// Does one step. The result is the newest examined revision if no compaction reaches the goal.
     pub(crate) fn step(&mut self, keys: &KeySpace) -> CutStep {
         let width = self.bucket_width();
         let first = self.first;
-        let mut earlier_bytes = 0;
-        let buckets = &mut self.buckets;
+        let Self { earlier, buckets, .. } = self;
         self.position = keys.index().freed_rows(
             self.position.as_ref(),
             keys.bounds().step(STEP_ROWS),
             self.compacted..=self.last,
-            &mut |FreedRow { main, bytes, is_deleted_value }| match main - first {
-                ..0 => earlier_bytes += bytes,
-                offset => {
-                    let bucket = &mut buckets[(offset / width) as usize];
-                    bucket.freed_bytes += bytes;
-                    bucket.deleted_bytes += if is_deleted_value { bytes } else { 0 };
-                }
+            &mut |FreedRow { main, bytes, is_deleted_value, is_tombstone }| {
+                let bucket = match main - first {
+                    ..0 => &mut *earlier,
+                    offset => &mut buckets[(offset / width) as usize],
+                };
+                bucket.add(Bucket {
+                    freed_bytes: bytes,
+                    deleted_bytes: if is_deleted_value { bytes } else { 0 },
+                    put_bytes: if is_tombstone { 0 } else { bytes },
+                });
             },
         );
-        self.earlier_bytes += earlier_bytes;
         if self.position.is_some() { CutStep::Searching } else { self.narrow() }
     }
 
@@ -118,32 +142,44 @@ impl HistoryCut {
     fn narrow(&mut self) -> CutStep {
         let CutGoal { wanted_bytes, needed_bytes, mass_deletion_bytes } = self.goal;
         let width = self.bucket_width();
-        let mut freed_bytes = self.earlier_bytes;
+        let mut taken = self.earlier;
+        let mut later_deleted_bytes: u64 =
+            self.buckets.iter().map(|bucket| bucket.deleted_bytes).sum();
         for (at, bucket) in self.buckets.iter().enumerate() {
             let first = self.first + at as i64 * width;
             let last = self.last.min(first + width - 1);
-            let before_bytes = freed_bytes;
-            freed_bytes += bucket.freed_bytes;
 
             let is_mass = bucket.deleted_bytes >= mass_deletion_bytes;
-            if is_mass && first == last && before_bytes >= needed_bytes {
-                let cut = Cut { revision: first - 1, freed_bytes: before_bytes };
-                return if before_bytes == 0 { CutStep::Spared } else { CutStep::Found(cut) };
+            let begins_run = bucket.is_deleting() && later_deleted_bytes >= mass_deletion_bytes;
+            // If writes need nothing, then keys that come and go have asked for this compaction. They are no mistake.
+            let is_worth_it = needed_bytes > 0 && taken.freed_bytes >= mass_deletion_bytes;
+            let should_stop = is_mass && first == last || begins_run && is_worth_it && !is_mass;
+            if should_stop && taken.freed_bytes >= needed_bytes {
+                return if taken.freed_bytes == 0 {
+                    CutStep::Spared
+                } else {
+                    taken.found_at(first - 1)
+                };
             }
-            let may_stop_inside = is_mass && first < last && freed_bytes >= needed_bytes;
+
+            taken.add(*bucket);
+            later_deleted_bytes -= bucket.deleted_bytes;
+            let may_stop_inside = is_mass && first < last && taken.freed_bytes >= needed_bytes;
             if !may_stop_inside {
-                let Some(excess_bytes) = freed_bytes.checked_sub(wanted_bytes) else { continue };
+                let Some(excess_bytes) = taken.freed_bytes.checked_sub(wanted_bytes) else {
+                    continue;
+                };
                 if excess_bytes <= wanted_bytes / TOLERANCE_DIVISOR || first == last {
-                    return CutStep::Found(Cut { revision: last, freed_bytes });
+                    return taken.found_at(last);
                 }
             }
             self.first = first;
             self.last = last;
-            self.earlier_bytes = 0;
+            self.earlier = Bucket::default();
             self.buckets.fill(Bucket::default());
             return CutStep::Searching;
         }
-        CutStep::Found(Cut { revision: self.last, freed_bytes })
+        taken.found_at(self.last)
     }
 
     fn bucket_width(&self) -> i64 {

@@ -83,7 +83,7 @@ impl NoSpaceAlarm {
             return None;
         }
         self.next_proposal_tick = now_tick + again_ticks;
-        Some(internal::raise(self.alarm))
+        Some(internal::lack_space(self.alarm.member_id))
     }
 
     /// Returns whether any member had raised NOSPACE at the last tick. The alarm of a client does not count.
@@ -161,7 +161,7 @@ impl Replica {
 fn is_freeze(command: &Bytes) -> bool {
     Request::decode(command.clone()).is_ok_and(|request| {
         let raises = matches!(request.command, Command::Alarm(AlarmAction::Activate(_)));
-        raises && Raiser::of_request(request.id) == Raiser::Client
+        raises && Raiser::of(&request) == Some(Raiser::Client)
     })
 }
 

@@ -33,8 +33,8 @@ const LARGE_WRITES_PERCENT: u64 = 95;
 const TRANSFER_PERCENT: u64 = 150;
 /// A revision that deletes values of this share is a mass deletion.
 const MASS_DELETION_PERCENT: u64 = 5;
-/// A store that is nearly full with its tombstones is compacted once writes have added this share.
-const CHURN_PERCENT: u64 = 2;
+/// A store that is nearly full with its tombstones is compacted once keys of this share have come and gone.
+const CHURN_PERCENT: u64 = 1;
 /// Less history than this share is not worth a compaction.
 const HISTORY_PERCENT_MIN: u64 = 5;
 /// Below this share of live data, no write is refused unless it is larger than the quota itself.
@@ -162,9 +162,9 @@ impl SpaceLimits {
         fill.used_bytes >= self.compact_bytes() && has_history
     }
 
-    /// Returns whether a store is nearly full with its tombstones, and writes have added enough `late_bytes` since.
-    pub(super) fn is_churning(&self, fill: Fill, late_bytes: u64) -> bool {
-        self.needs_compaction(fill) && late_bytes >= self.share(CHURN_PERCENT).max(1)
+    /// Returns whether a store is nearly full with its tombstones, and enough keys have come and gone since.
+    pub(super) fn is_churning(&self, fill: Fill, churn_bytes: u64) -> bool {
+        self.needs_compaction(fill) && churn_bytes >= self.share(CHURN_PERCENT).max(1)
     }
 
     /// Returns what the next compaction should free, if writes need `needed_bytes`.

@@ -231,10 +231,12 @@ impl StateMachine {
 
     fn execute(
         &mut self,
-        Request { id: by, command, .. }: Request,
+        request: Request,
         key_space: &mut KeySpace,
         rows: &dyn Rows,
     ) -> Result<Result<Response, ApplyError>, RowsError> {
+        let raiser = Raiser::of(&request);
+        let Request { id: by, command, .. } = request;
         let kv = |applied: Result<Applied, MvccError>| Ok(Response::Kv(applied?));
         let lessor = &self.lessor;
         let result = match command {
@@ -267,7 +269,7 @@ impl StateMachine {
                 }
                 Ok(Response::Done)
             }
-            Command::Alarm(action) => Ok(Response::Alarms(self.alarm(action, by))),
+            Command::Alarm(action) => Ok(Response::Alarms(self.alarm(action, raiser))),
             Command::Auth(change) => {
                 self.change_auth(&change).map(|()| Response::Done).map_err(ApplyError::from)
             }
@@ -302,7 +304,7 @@ impl StateMachine {
         Ok(Response::Lease { revision: key_space.delete_revoked(keys.into_iter()) })
     }
 
-    fn alarm(&mut self, action: AlarmAction, request_id: u64) -> Vec<Alarm> {
+    fn alarm(&mut self, action: AlarmAction, raiser: Option<Raiser>) -> Vec<Alarm> {
         match action {
             AlarmAction::Get(kind) => self
                 .alarms
@@ -311,7 +313,7 @@ impl StateMachine {
                 .copied()
                 .collect(),
             AlarmAction::Activate(alarm) => {
-                self.raise(alarm, Raiser::of_request(request_id));
+                self.raise(alarm, raiser);
                 vec![alarm]
             }
             AlarmAction::Deactivate(alarm) => {
@@ -355,11 +357,13 @@ mod tests {
         for (kind, expected) in kinds.into_iter().zip([[true, false], [false, true]]) {
             let members = [0, 5, u64::MAX];
             let alarms = members.map(|member_id| Alarm { kind, member_id });
-            alarms.iter().for_each(|alarm| drop(machine.alarm(AlarmAction::Activate(*alarm), 0)));
+            alarms
+                .iter()
+                .for_each(|alarm| drop(machine.alarm(AlarmAction::Activate(*alarm), None)));
             for alarm in alarms {
                 assert_eq!(raised(&machine), expected);
                 assert!(machine.has_alarm(alarm));
-                machine.alarm(AlarmAction::Deactivate(alarm), 0);
+                machine.alarm(AlarmAction::Deactivate(alarm), None);
                 assert!(!machine.has_alarm(alarm));
             }
             assert_eq!(raised(&machine), [false, false]);
@@ -370,7 +374,7 @@ mod tests {
     fn no_space_alarm_refuses_puts_until_disarmed() {
         let mut machine = StateMachine::default();
         let alarm = Alarm { member_id: 1, kind: AlarmKind::NoSpace };
-        assert_eq!(machine.alarm(AlarmAction::Activate(alarm), 0), [alarm]);
+        assert_eq!(machine.alarm(AlarmAction::Activate(alarm), None), [alarm]);
         let put = Command::Put(crate::logic::mvcc::Put {
             key: "k".into(),
             value: Some("v".into()),
@@ -379,10 +383,10 @@ mod tests {
         });
         assert_eq!(machine.refusal(&put), Some(ApplyError::NoSpace));
         assert_eq!(machine.refusal(&Command::Compact { revision: 1 }), None);
-        assert_eq!(machine.alarm(AlarmAction::Get(None), 0), [alarm]);
-        assert_eq!(machine.alarm(AlarmAction::Get(Some(AlarmKind::Corrupt)), 0), []);
-        assert_eq!(machine.alarm(AlarmAction::Deactivate(alarm), 0), [alarm]);
-        assert_eq!(machine.alarm(AlarmAction::Deactivate(alarm), 0), []);
+        assert_eq!(machine.alarm(AlarmAction::Get(None), None), [alarm]);
+        assert_eq!(machine.alarm(AlarmAction::Get(Some(AlarmKind::Corrupt)), None), []);
+        assert_eq!(machine.alarm(AlarmAction::Deactivate(alarm), None), [alarm]);
+        assert_eq!(machine.alarm(AlarmAction::Deactivate(alarm), None), []);
         assert_eq!(machine.refusal(&put), None);
     }
 }

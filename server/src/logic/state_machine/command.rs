@@ -121,7 +121,7 @@ pub fn with_author(command: Bytes, author: Author) -> Bytes {
 }
 
 /// Appends a header. Protobuf merges several headers of one command.
-fn with_header(command: Bytes, header: pb::RequestHeader) -> Bytes {
+pub(super) fn with_header(command: Bytes, header: pb::RequestHeader) -> Bytes {
     let header = pb::InternalRaftRequest { header: Some(header), ..Default::default() };
     // Usually there is no other reference to the buffer, and it has free space at its end.
     let mut data = command.try_into_mut().unwrap_or_else(|shared| BytesMut::from(shared.as_ref()));

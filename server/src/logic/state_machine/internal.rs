@@ -4,8 +4,9 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_proto::{etcdserverpb as pb, membershippb};
 
-use super::command::encode;
-use super::records::{Alarm, Member};
+use super::command::{encode, with_header};
+use super::origins::MEMBER_MARK;
+use super::records::{Alarm, AlarmKind, Member};
 use crate::logic::lease::Grant;
 
 /// The action of the alarm request that carries a term ID. etcd has no such action, so every release applies the request
@@ -26,6 +27,12 @@ pub fn raise(alarm: Alarm) -> Bytes {
         alarm: alarm.kind as i32,
     };
     encode(&pb::InternalRaftRequest { alarm: Some(request), ..Default::default() })
+}
+
+/// Raises NOSPACE because this member lacks space, so that the alarm ends once there is room.
+pub(crate) fn lack_space(member_id: u64) -> Bytes {
+    let header = pb::RequestHeader { auth_revision: MEMBER_MARK, ..Default::default() };
+    with_header(raise(Alarm { member_id, kind: AlarmKind::NoSpace }), header)
 }
 
 pub fn disarm(alarm: Alarm) -> Bytes {

@@ -6,11 +6,16 @@
 use bytes::Bytes;
 
 use super::apply::StateMachine;
+use super::command::Request;
 use super::flush::Table;
 use super::records::{Alarm, AlarmKind};
 
 /// The key of [`PastCompactions`] in the meta table.
 pub(super) const PAST_COMPACTIONS: Bytes = Bytes::from_static(b"past_compactions");
+
+/// Marks the command by which a member raises NOSPACE, in place of the revision of its author's permissions. Every release
+/// ignores that revision in an alarm without a request ID.
+pub(super) const MEMBER_MARK: u64 = u64::MAX;
 
 /// Who has raised a NOSPACE alarm. It is the value of the alarm's record.
 ///
@@ -34,9 +39,15 @@ pub struct PastCompactions {
 }
 
 impl Raiser {
-    /// The commands that a member decides itself have no request ID.
-    pub(crate) fn of_request(id: u64) -> Self {
-        if id == 0 { Self::Member } else { Self::Client }
+    /// Returns who has proposed a command that raises NOSPACE, if the command says so.
+    ///
+    /// A missing request ID does not prove that a member has, because the migration drops the IDs of etcd's last entries.
+    pub(crate) fn of(request: &Request) -> Option<Self> {
+        match (request.id, request.author.revision) {
+            (0, MEMBER_MARK) => Some(Self::Member),
+            (0, _) => None,
+            _ => Some(Self::Client),
+        }
     }
 
     pub(super) fn encode(self) -> Bytes {
@@ -93,15 +104,17 @@ impl StateMachine {
     }
 
     /// Raises an alarm. A client takes over the alarm of a member, so that its freeze outlasts the lack of space.
-    pub(super) fn raise(&mut self, alarm: Alarm, raiser: Raiser) {
+    pub(super) fn raise(&mut self, alarm: Alarm, raiser: Option<Raiser>) {
         let is_new = self.alarms.insert(alarm);
-        let has_raiser = alarm.kind == AlarmKind::NoSpace;
-        let takes_over = raiser == Raiser::Client && self.raiser(alarm) != Some(Raiser::Client);
-        if has_raiser && (is_new || takes_over) {
-            self.raisers.insert(alarm, raiser);
-            self.mark(Table::Alarms, alarm.encode(), Some(raiser.encode()));
-        } else if is_new {
-            self.mark(Table::Alarms, alarm.encode(), Some(Bytes::new()));
+        let raiser = raiser.filter(|_| alarm.kind == AlarmKind::NoSpace);
+        let takes_over = raiser == Some(Raiser::Client) && self.raiser(alarm) != raiser;
+        if is_new || takes_over {
+            self.raisers.extend(raiser.map(|raiser| (alarm, raiser)));
+            self.mark(
+                Table::Alarms,
+                alarm.encode(),
+                Some(raiser.map_or_else(Bytes::new, Raiser::encode)),
+            );
         }
     }
 
@@ -116,7 +129,7 @@ impl StateMachine {
 mod tests {
     use super::*;
     use crate::logic::consensus::ConfState;
-    use crate::logic::state_machine::Restored;
+    use crate::logic::state_machine::{Restored, internal, with_id};
 
     /// Returns the state after a restart, and the state of a member that has received it.
     fn copies(machine: &mut StateMachine) -> [StateMachine; 2] {
@@ -133,12 +146,21 @@ mod tests {
         {
             let mut machine = StateMachine::default();
             for raiser in raisers {
-                machine.raise(alarm, raiser);
+                machine.raise(alarm, Some(raiser));
             }
             for copy in copies(&mut machine) {
                 assert_eq!(copy.raiser(alarm), Some(expected), "{raisers:?}");
             }
         }
+    }
+
+    #[test]
+    fn command_without_an_id_is_a_members_only_with_the_mark() {
+        let alarm = Alarm { member_id: 1, kind: AlarmKind::NoSpace };
+        let commands =
+            [internal::lack_space(1), internal::raise(alarm), with_id(internal::raise(alarm), 5)];
+        let raisers = commands.map(|command| Raiser::of(&Request::decode(command).unwrap()));
+        assert_eq!(raisers, [Some(Raiser::Member), None, Some(Raiser::Client)]);
     }
 
     #[test]

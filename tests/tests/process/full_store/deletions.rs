@@ -70,10 +70,10 @@ fn old_history_goes_instead_of_a_deletion_while_a_backup_finishes() -> Outcome {
     let mut backup = backup_client.snapshot()?;
     delete_prefix(&Login::anonymous(&leader.url())?, b"p/")?;
 
-    rewrite_percent(&client, 20)?;
+    rewrite_percent(&client, 25)?;
     eventually(|| contents(leader, old - 1).err().context("the old history is still there"))?;
     while backup_client.runtime.block_on(backup.message())?.is_some() {}
-    rewrite_percent(&client, 20)?;
+    rewrite_percent(&client, 15)?;
     ensure!(contents(leader, before_deletion)? == before);
 
     // Now the writes need the space of the deleted values too.

@@ -17,6 +17,7 @@ pub(crate) struct FreedRow {
     pub(crate) bytes: u64,
     /// The row is the last value of a key that `main` has deleted.
     pub(crate) is_deleted_value: bool,
+    pub(crate) is_tombstone: bool,
 }
 
 /// The sums over all rows of the index, in the bytes of [`Row::cost_bytes`].
@@ -209,12 +210,22 @@ impl Index {
                     |older: &RowMeta| !older.is_tombstone() || older.revision().main == main;
                 if let Some(older) = previous.replace(row).filter(is_hidden) {
                     let is_deleted_value = row.is_tombstone();
-                    visit(FreedRow { main, bytes: older.cost_bytes(), is_deleted_value });
+                    visit(FreedRow {
+                        main,
+                        bytes: older.cost_bytes(),
+                        is_deleted_value,
+                        is_tombstone: older.is_tombstone(),
+                    });
                 }
                 let is_last_of_main = || entry.newest_upto(Revision::end_of(main)) == Some(row);
                 if row.is_tombstone() && main < upto.main && is_last_of_main() {
                     let bytes = row.cost_bytes();
-                    visit(FreedRow { main: main + 1, bytes, is_deleted_value: false });
+                    visit(FreedRow {
+                        main: main + 1,
+                        bytes,
+                        is_deleted_value: false,
+                        is_tombstone: true,
+                    });
                 }
                 rows_left -= 1;
                 if rows_left == 0 {

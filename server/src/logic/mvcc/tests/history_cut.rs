@@ -61,12 +61,29 @@ fn cut_passes_a_mass_deletion_only_if_the_older_history_is_not_enough() {
             let mut cut = HistoryCut::new(&keys, goal);
             std::iter::repeat_with(|| cut.step(&keys)).find(|step| *step != CutStep::Searching)
         };
-        let before = CutStep::Found(Cut { revision: deletion - 1, freed_bytes: old_bytes });
+        let before = CutStep::Found(Cut { revision: deletion - 1, freed_put_bytes: old_bytes });
         let expected = if old_versions == 0 { CutStep::Spared } else { before };
         assert_eq!([search(0), search(old_bytes)], [Some(expected); 2]);
         let Some(CutStep::Found(cut)) = search(old_bytes + 1) else { panic!("writes need space") };
         assert!(cut.revision >= deletion);
     }
+}
+
+#[test]
+fn cut_stops_before_keys_that_were_deleted_one_by_one() {
+    let mut keys = KeySpace::new(Limits::window(0));
+    (1..=40).for_each(|key| apply(&mut keys, &[(key, Some(1000))]));
+    (0..30).for_each(|_| apply(&mut keys, &[(0, Some(1000))]));
+    let before_deletions = keys.current_revision();
+    (1..=40).for_each(|key| apply(&mut keys, &[(key, None)]));
+    (0..20).for_each(|_| apply(&mut keys, &[(0, Some(1000))]));
+
+    let goal = CutGoal { wanted_bytes: 45_000, needed_bytes: 1, mass_deletion_bytes: 5000 };
+    let mut cut = HistoryCut::new(&keys, goal);
+    let found = std::iter::repeat_with(|| cut.step(&keys)).find(|step| *step != CutStep::Searching);
+    let Some(CutStep::Found(Cut { revision, .. })) = found else { panic!("{found:?}") };
+    // The bucket in which the run begins may go, but it holds less than a mass deletion.
+    assert!((before_deletions..before_deletions + 5).contains(&revision), "{revision}");
 }
 
 #[test]

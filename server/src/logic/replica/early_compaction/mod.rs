@@ -17,7 +17,7 @@
 //! - A compaction stops before a mass deletion, if the older history is enough.
 //!
 //! Clients that create and delete small keys all day, such as locks, would then keep the store at twice its quota. So the
-//! leader also compacts while puts go on in a store that is nearly full with its tombstones. No write waits for such a
+//! leader also compacts while such clients go on in a store that is nearly full with its tombstones. No write waits for such a
 //! compaction, and it never passes a mass deletion.
 //!
 //! # Why this is safe
@@ -132,8 +132,7 @@ pub(crate) struct EarlyCompaction {
     pub(crate) revision: i64,
     /// The store when the compaction was proposed.
     pub(crate) fill: Fill,
-    /// The compaction frees at least so many bytes of puts.
-    freed_bytes: u64,
+    freed_put_bytes: u64,
 }
 
 pub(super) struct EarlyCompactor {
@@ -152,8 +151,11 @@ pub(super) struct EarlyCompactor {
     /// Only a write of the present term counts. A new leader may have restarted since an earlier write, and would not
     /// compact for it. Its followers therefore admit another write, instead of waiting in vain.
     demand_term: Option<u64>,
-    /// The bytes that writes have added since the last compaction, while the store was nearly full with its tombstones.
-    late_bytes: u64,
+    churn: Churn,
+    /// A member's alarm was raised at the last turn.
+    had_member_alarm: bool,
+    /// Such an alarm has ended although the tombstones still fill the store. See [`EarlyCompactor::fill`].
+    has_excused_tombstones: bool,
     /// The compact revision at which a search has found no history before the oldest mass deletion.
     spared_at: Option<i64>,
     /// The bytes of the small writes that were applied while large writes had no room.
@@ -173,6 +175,15 @@ pub(super) struct EarlyCompactor {
     last: Option<EarlyCompaction>,
     /// The owner thread has yet to report `last`.
     owes_report: bool,
+}
+
+/// The keys that have come and gone since the last compaction, while the store was nearly full with its tombstones.
+#[derive(Default)]
+struct Churn {
+    /// The bytes of the puts that no later tombstone has matched.
+    unmatched_bytes: u64,
+    /// The bytes of the tombstones that have followed such puts. A mistaken deletion follows none, so it does not count.
+    bytes: u64,
 }
 
 /// The progress of a leader towards its next compaction.
@@ -198,17 +209,12 @@ impl StoreBytes {
     }
 }
 
-impl Facts {
-    /// Returns the bytes that count against the quota.
-    ///
-    /// Tombstones count only under a member's alarm. That member may lack early compaction, as during an upgrade, and
-    /// would then raise its alarm again for as long as the tombstones fill its store.
-    fn fill(&self) -> Fill {
-        if self.has_member_alarm && !self.is_all_compacted {
-            self.store.with_tombstones()
-        } else {
-            self.store.without_tombstones()
-        }
+impl Churn {
+    fn add(&mut self, put_bytes: u64, tombstone_bytes: u64) {
+        self.unmatched_bytes += put_bytes;
+        let matched_bytes = tombstone_bytes.min(self.unmatched_bytes);
+        self.unmatched_bytes -= matched_bytes;
+        self.bytes += matched_bytes;
     }
 }
 
@@ -224,7 +230,9 @@ impl EarlyCompactor {
             is_far_above: false,
             owes_warning: false,
             demand_term: None,
-            late_bytes: 0,
+            churn: Churn::default(),
+            had_member_alarm: false,
+            has_excused_tombstones: false,
             spared_at: None,
             reserve_spent_bytes: 0,
             may_exceed_quota: false,
@@ -240,7 +248,7 @@ impl EarlyCompactor {
 
     pub(super) fn room(&self, facts: &Facts) -> Room {
         let limits = self.limits;
-        let fill = facts.fill();
+        let fill = self.fill(facts);
         let is_expected = self.is_demanded(facts) || facts.is_compacting;
         let relief = if self.is_far_above || facts.is_corrupt || limits.is_full_of_live_data(fill) {
             Relief::Never
@@ -288,8 +296,13 @@ impl EarlyCompactor {
         {
             self.demand_term = Some(command.term);
         }
-        let is_late = command.after.all >= limits.compact_bytes();
-        self.late_bytes = if is_late { self.late_bytes + added_bytes } else { 0 };
+        if command.after.all >= limits.compact_bytes() {
+            let tombstone_bytes =
+                command.after.tombstones.saturating_sub(command.before.tombstones);
+            self.churn.add(added_bytes, tombstone_bytes);
+        } else {
+            self.churn = Churn::default();
+        }
 
         if before.used_bytes < limits.wait_bytes(self.may_exceed_quota) {
             self.reserve_spent_bytes = 0;
@@ -298,7 +311,7 @@ impl EarlyCompactor {
         }
 
         match command.kind {
-            CommandKind::Compaction => self.late_bytes = 0,
+            CommandKind::Compaction => self.churn = Churn::default(),
             CommandKind::Sign(Sign::Delayed) => self.held_until_tick = 0,
             CommandKind::Sign(Sign::HeldByTransfer) => {
                 self.held_until_tick = now_tick + self.request_ticks;
@@ -325,6 +338,19 @@ impl EarlyCompactor {
         self.reserve_spent_bytes = 0;
     }
 
+    /// Returns the bytes that count against the quota.
+    ///
+    /// Tombstones do not count, with one exception. A member that lacks early compaction, as during an upgrade, raises its
+    /// alarm for as long as they fill its store. So they count under an alarm that has come back. The first alarm may be
+    /// about a disk instead, which no compaction helps.
+    fn fill(&self, facts: &Facts) -> Fill {
+        if facts.has_member_alarm && self.has_excused_tombstones && !facts.is_all_compacted {
+            facts.store.with_tombstones()
+        } else {
+            facts.store.without_tombstones()
+        }
+    }
+
     /// Returns whether writes have asked for space that they do not have yet.
     fn is_demanded(&self, facts: &Facts) -> bool {
         self.demand_term == Some(facts.term) || facts.has_member_alarm
@@ -343,6 +369,13 @@ impl EarlyCompactor {
         if !self.limits.needs_compaction(facts.store.without_tombstones()) {
             self.demand_term = None;
         }
+        let has_alarm_ended = self.had_member_alarm && !facts.has_member_alarm;
+        self.had_member_alarm = facts.has_member_alarm;
+        let may_come_back =
+            facts.store.all >= self.limits.compact_bytes() && !facts.is_any_disk_low;
+        self.has_excused_tombstones =
+            may_come_back && (self.has_excused_tombstones || has_alarm_ended);
+
         let is_leader_held = !facts.is_leader && facts.now_tick < self.held_until_tick;
         self.may_exceed_quota = is_leader_held || facts.awaits_transfer && !facts.is_any_disk_low;
         self.notice_far_above(facts)
@@ -402,12 +435,11 @@ impl EarlyCompactor {
                         self.spared_at = Some(facts.compact_revision);
                         Phase::Idle
                     }
-                    CutStep::Found(Cut { revision, freed_bytes }) => {
+                    CutStep::Found(Cut { revision, freed_put_bytes }) => {
                         action = Some(SpaceAction::Compact(revision));
                         self.proposed_tick = facts.now_tick;
-                        let freed_bytes = freed_bytes.saturating_sub(facts.store.tombstones);
                         let fill = facts.store.with_tombstones();
-                        Phase::Found(EarlyCompaction { revision, fill, freed_bytes })
+                        Phase::Found(EarlyCompaction { revision, fill, freed_put_bytes })
                     }
                 }
             }
@@ -429,7 +461,7 @@ impl EarlyCompactor {
         if room.relief == Relief::Coming && self.is_demanded(facts) {
             return Some(room.fill.used_bytes + 1 - self.limits.compact_bytes());
         }
-        let is_churning = self.limits.is_churning(facts.store.with_tombstones(), self.late_bytes);
+        let is_churning = self.limits.is_churning(facts.store.with_tombstones(), self.churn.bytes);
         (is_churning && self.spared_at != Some(facts.compact_revision)).then_some(0)
     }
 }
@@ -459,7 +491,7 @@ impl EarlyCompactor {
     fn room_of_peers(&self, facts: &Facts, own: Room) -> Room {
         let is_delayed =
             |last: &EarlyCompaction| facts.is_compacting && last.revision == facts.compact_revision;
-        let freed_bytes = self.last.filter(is_delayed).map_or(0, |last| last.freed_bytes);
+        let freed_bytes = self.last.filter(is_delayed).map_or(0, |last| last.freed_put_bytes);
         let used_bytes = own.fill.used_bytes - freed_bytes.min(own.fill.history_bytes());
         let fill = Fill { used_bytes, ..own.fill };
         let relief = if self.limits.needs_compaction(fill) { own.relief } else { Relief::Later };

@@ -86,11 +86,11 @@ fn deletion_starts_no_compaction_and_hurries_no_backup() {
 fn tombstones_take_no_room_from_writes() {
     let mut leader = Member::new(true, store(60, 0));
     leader.delete(60, 60);
-    leader.put(MB);
+    leader.put(20 * MB);
     assert_eq!((leader.needed_bytes(), leader.judge_pod()), (None, Ruling::Admit));
-    leader.put(MB);
-    assert_eq!(leader.needed_bytes(), Some(0), "history before the deletion may go");
-    leader.put(29 * MB);
+    leader.delete(0, 1);
+    assert_eq!(leader.needed_bytes(), Some(0), "keys come and go, so older history may go");
+    leader.put(11 * MB);
     assert_eq!(leader.needed_bytes(), Some(MB + 1));
 }
 
@@ -101,7 +101,22 @@ fn only_the_alarm_of_a_member_asks_for_space() {
     leader.delete(50, 20);
     assert_eq!(leader.needed_bytes(), None);
     leader.facts.has_member_alarm = true;
-    assert_eq!(leader.needed_bytes(), Some(30 * MB + 1));
+    assert_eq!(leader.needed_bytes(), Some(10 * MB + 1));
+}
+
+#[test]
+fn tombstones_count_only_under_an_alarm_that_comes_back_on_roomy_disks() {
+    for (is_any_disk_low, expected) in [(false, Some(16 * MB + 1)), (true, None)] {
+        let mut leader = Member::new(true, store(53, 0));
+        leader.delete(53, 53);
+        let mut need_with = |has_member_alarm, is_any_disk_low| {
+            leader.facts = Facts { has_member_alarm, is_any_disk_low, ..leader.facts };
+            leader.tick();
+            leader.needed_bytes()
+        };
+        assert_eq!([need_with(true, false), need_with(false, false)], [None, None]);
+        assert_eq!(need_with(true, is_any_disk_low), expected);
+    }
 }
 
 #[test]
@@ -118,8 +133,8 @@ fn follower_does_not_wait_for_a_leader_that_has_seen_no_write() {
 fn backup_of_the_leader_is_hurried_only_once_its_followers_lack_room() {
     let mut leader = Member::new(true, store(10, 84));
     leader.put(1);
-    let fill = leader.facts.fill();
-    leader.compactor.last = Some(EarlyCompaction { revision: 7, fill, freed_bytes: 42 * MB });
+    let fill = leader.facts.store.with_tombstones();
+    leader.compactor.last = Some(EarlyCompaction { revision: 7, fill, freed_put_bytes: 42 * MB });
     leader.facts = Facts { compact_revision: 7, is_compacting: true, ..leader.facts };
     assert!(!leader.tick().contains(&SpaceAction::HurryClients));
     leader.put(42 * MB);

@@ -220,6 +220,18 @@ impl Promise {
         self.sizes.deleted_bytes(revision) >= period.settings.share(5)
     }
 
+    /// Returns whether a mass deletion follows `revision`. As many deletions in several revisions count too, if the
+    /// compaction has freed 5 %.
+    fn spares_deletions(&self, period: &Period, current: i64, revision: i64) -> bool {
+        let used_bytes = |compacted| self.sizes.size(current, compacted).used_bytes;
+        let freed_bytes = used_bytes(period.compacted).saturating_sub(used_bytes(revision));
+        let later_bytes: u64 =
+            (revision + 1..=current).map(|later| self.sizes.deleted_bytes(later)).sum();
+        let begins_run = self.sizes.deleted_bytes(revision + 1) > 0
+            && later_bytes.min(freed_bytes) >= period.settings.share(5);
+        begins_run || self.is_mass_deletion(period, revision + 1)
+    }
+
     /// Returns whether the store would have stayed nearly full, had the compaction stopped before any mass deletion.
     fn needs_deletions(&self, period: &Period, current: i64, revision: i64) -> bool {
         let size = self.sizes.size(current, period.compacted);
@@ -243,7 +255,7 @@ impl Promise {
         }
         let tolerance_bytes = size.history_bytes() / TOLERANCE_DIVISOR;
         let frees_enough = revision == current
-            || self.is_mass_deletion(period, revision + 1)
+            || self.spares_deletions(period, current, revision)
             || kept_bytes(revision) <= half_bytes + tolerance_bytes;
         frees_enough && kept_bytes(revision - 1) + tolerance_bytes >= least_bytes
     }
