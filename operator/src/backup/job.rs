@@ -315,8 +315,7 @@ pub(crate) fn restoring(
     volume: &str,
 ) -> JobSpec {
     // A PVC that may grow counts with its largest size, because the operator replaces it if a download fills it.
-    let storage = &cluster.spec.storage;
-    let claim_mib = settings::mib(storage.max_size.as_ref().unwrap_or(&storage.size));
+    let claim_mib = settings::mib(crate::cluster::sizing::restore::largest_size(cluster));
     let quota_mib = settings::quota_mib(cluster);
     let copies = store.staged_copies();
     let (downloads, is_ample) = (copies > 0, claim_mib >= (2 + copies) * quota_mib);

@@ -10,7 +10,7 @@ use super::decide::Choice;
 use super::decide::step::Plan;
 use super::idle::{self, Idle};
 use super::secure::Security;
-use super::sizing::report::{LiveData, Volumes};
+use super::sizing::report::Volumes;
 use super::state::{Observation, Subject};
 use crate::api::reasons;
 use crate::api::v1alpha1::ClusterStatus;
@@ -61,9 +61,7 @@ impl Requeue<'_> {
             return Next::Poll(pause.min(WHILE_WAITING));
         }
         let Subject { children, cluster, .. } = self.subject;
-        let live = LiveData::of(&seen);
-        let volumes =
-            Volumes { cluster, children, live, status: self.status, now: Timestamp::now() };
+        let volumes = Volumes::of(self.subject, &seen, self.status, Timestamp::now());
         let calm_live_bytes = volumes.calm_live_bytes();
         let due = self.forecast.pause.into_iter().chain(volumes.pause()).min();
         let idle = self.is_settled().then(|| security.into_idle(cluster, clients, seen));

@@ -137,7 +137,7 @@ pub(crate) struct StorageStatus {
     /// The size of the PVC that a running restore fills, if its backup did not fit `size`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) restore_size: Option<Quantity>,
-    /// The time since which a volume has been smaller than `size`.
+    /// The time since which a volume has been smaller than `size`, or a member has lacked the quota of that size.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) expanding_since: Option<Time>,
 }

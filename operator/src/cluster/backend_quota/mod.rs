@@ -8,7 +8,7 @@
 //! | has had a derived quota | that quota |
 //! | has had an explicit quota, which its owner has removed | room for its data to double, up to that quota |
 //! | has adopted PVCs that know no quota | the flag of their pods, or else the former default of 2Gi |
-//! | starts from a backup | the former default, because the size of the data is unknown until a member runs |
+//! | starts from a backup | the former default, because the size of the data is unknown until a member runs, unless the PVC may still grow |
 //!
 //! The floors rely on a [`Record`] on each PVC. The PVCs outlive the operator's process, the status, the ConfigMap, the
 //! StatefulSet and the cluster object, and a new PVC gets the record from the others.
@@ -31,6 +31,7 @@ use self::delivery::Delivery;
 use self::rule::{FORMER_DEFAULT_BYTES, STEP_BYTES, quota_for_volume};
 use super::children::{Children, capacity_bytes, requested_bytes};
 use super::desired::{CONTAINER, Cluster};
+use super::sizing::restore::largest_size;
 use super::state::Observation;
 use crate::api::keys::{CLUSTER_UID_LABEL, MEMBER_ANNOTATION, QUOTA_RECORD, RESTORE};
 use crate::api::v1alpha1::QuorateCluster;
@@ -123,9 +124,13 @@ impl QuotaFacts {
         let members = object.status.iter().flat_map(|status| &status.members);
         let data_bytes = members.filter_map(|member| member.db_size).max().map(i64::unsigned_abs);
         let has_backup = self.is_restored || object.spec.bootstrap.from_backup.is_some();
-        let for_backup = (has_backup && !self.has_served).then_some(FORMER_DEFAULT_BYTES);
-        let floors = self.records.iter().map(|record| record.floor(data_bytes)).chain(for_backup);
         let smallest = self.smallest_volume_bytes(object.spec.replicas, storage_bytes);
+        // On a PVC that could be replaced by a larger one, the Job has admitted only data that fits the rule's quota.
+        let has_checked_fit = object.spec.storage.max_size.is_some()
+            && bytes(largest_size(object)) > Some(smallest.max(storage_bytes));
+        let needs_floor = has_backup && !self.has_served && !has_checked_fit;
+        let for_backup = needs_floor.then_some(FORMER_DEFAULT_BYTES);
+        let floors = self.records.iter().map(|record| record.floor(data_bytes)).chain(for_backup);
         floors.fold(quota_for_volume(smallest), u64::max)
     }
 

@@ -84,6 +84,8 @@ pub struct Attempt {
     pub is_outdated: bool,
     /// Whether the Job obeys the choice of a user.
     pub is_chosen: bool,
+    /// The change of the spec that the Job's backup needs, because it is too large. Until then, a retry is useless.
+    pub size_advice: Option<String>,
     /// The creation time of the Job.
     pub started: Option<Timestamp>,
     pub state: AttemptState,
@@ -91,7 +93,14 @@ pub struct Attempt {
 
 impl Attempt {
     pub fn new(target: String, state: AttemptState) -> Self {
-        Self { target, is_outdated: false, is_chosen: false, started: None, state }
+        Self {
+            target,
+            is_outdated: false,
+            is_chosen: false,
+            size_advice: None,
+            started: None,
+            state,
+        }
     }
 }
 
@@ -175,6 +184,8 @@ impl Bootstrap {
         let is_recent =
             |time, report| now.duration_since(time).abs() < self.retry_pause(time, report);
         let is_growth_unrecorded = self.sees_original() && !self.is_original_recorded();
+        let awaits_size =
+            self.attempt.as_ref().is_some_and(|attempt| attempt.size_advice.is_some());
         Some(match (self.attempt.as_ref().map(|attempt| &attempt.state), &self.setting) {
             (Some(AttemptState::Succeeded(_)), _) if has_disk && self.has_other_source() => {
                 Restore::Failed(OTHER_SOURCE.to_owned())
@@ -187,7 +198,7 @@ impl Bootstrap {
             }
             (Some(AttemptState::Stuck(_)), _) if is_current => Restore::Running,
             (Some(AttemptState::Failed(time, report)), Setting::Usable(_))
-                if is_current && is_recent(*time, report) =>
+                if is_current && (awaits_size || is_recent(*time, report)) =>
             {
                 Restore::Running
             }
@@ -340,6 +351,16 @@ fn failed(
     report: &Report,
     needs_choice: bool,
 ) -> BootstrapStatus {
+    // The newest backup is intact, so the status must not offer an older one.
+    if let Some(message) = attempt.size_advice.clone() {
+        let target = attempt.target.clone();
+        return BootstrapStatus {
+            phase: Phase::Failed,
+            target,
+            message,
+            ..BootstrapStatus::default()
+        };
+    }
     let is_doubt = report.fault == Some(Fault::Doubt);
     let words = report.message.as_deref().unwrap_or("the Job has failed");
     let is_old = words.contains(NO_RESUME);
@@ -438,6 +459,7 @@ pub(crate) fn inert(text: &str) -> String {
 mod tests {
     use super::*;
     use crate::cluster::manifests::tests::object;
+    use crate::cluster::observed::Claim;
     use crate::cluster::prepare::validate::{Limits, validate};
 
     fn message(fault: Fault, words: &str, candidates: &[&str]) -> String {
@@ -507,6 +529,33 @@ mod tests {
         let second = status_after(AttemptState::Failed(Timestamp::MIN, usage), Some(first));
         assert!(second.original_seen && second.phase == Phase::InDoubt);
         assert!(second.message.contains("/archive@1"), "{second:?}");
+    }
+
+    #[test]
+    fn backup_that_is_too_large_is_not_downloaded_every_minute() {
+        let claim = Claim {
+            uid: String::new(),
+            foreign: None,
+            member: None,
+            tag: None,
+            is_terminating: false,
+        };
+        let observed = Observed { claims: [(0, claim)].into(), ..Observed::default() };
+        let source = Box::new(Snapshot { name: String::new(), target: Default::default() });
+        let failure =
+            AttemptState::Failed(Timestamp::UNIX_EPOCH, Report::failure(Fault::TooLarge, ""));
+        let after_a_day = |size_advice| {
+            let attempt =
+                Some(Attempt { size_advice, ..Attempt::new(String::new(), failure.clone()) });
+            let bootstrap = Bootstrap {
+                attempt,
+                setting: Setting::Usable(source.clone()),
+                ..Bootstrap::default()
+            };
+            bootstrap.restore(&observed, Timestamp::from_second(86_400).unwrap())
+        };
+        assert_eq!(after_a_day(Some("raise storage.size".to_owned())), Some(Restore::Running));
+        assert_eq!(after_a_day(None), Some(Restore::NotStarted(source.clone())));
     }
 
     #[test]

@@ -173,11 +173,12 @@ async fn read_attempt(
         };
         start.shortage = shortage;
         let remedy = shortage.map(|shortage| shortage.remedy(cluster));
-        match (&mut state, &remedy) {
+        let mut size_advice = None;
+        match (&state, &remedy) {
             (AttemptState::Stuck(obstacle), _) => start.obstacle = Some(obstacle.clone()),
-            (AttemptState::Succeeded(it), _) => start.has_auth = jobs::proves_auth(Some(&*it)),
-            (AttemptState::Failed(_, report), Some(Remedy::Wait(advice))) => {
-                report.message = Some(advice.clone());
+            (AttemptState::Succeeded(it), _) => start.has_auth = jobs::proves_auth(Some(it)),
+            (AttemptState::Failed(..), Some(Remedy::Wait(advice))) => {
+                size_advice = Some(advice.clone())
             }
             (AttemptState::Failed(..), Some(Remedy::Record { .. })) => {
                 state = AttemptState::Running
@@ -188,6 +189,7 @@ async fn read_attempt(
         start.bootstrap.attempt = Some(Attempt {
             is_outdated: job.annotations().get(TEMPLATE_LABEL) != desired.as_ref()
                 || remedy == Some(Remedy::Retry),
+            size_advice,
             is_chosen: jobs::obeys_choice(&job),
             started: job.creation_timestamp().map(|time| time.0),
             ..Attempt::new(target.clone(), state)
@@ -485,6 +487,7 @@ mod tests {
     async fn grown_backup_waits_until_the_spec_allows_its_size() {
         let mut report = Report::failure(Fault::TooLarge, "error: too large");
         report.findings.data_bytes = Some(3 << 30);
+        report.candidates = vec!["new.db".to_owned(), "old.db".to_owned()];
         let archived = from_archive(json!({}));
         for (client, mut object) in [
             (resumed(&newest(), &report), newest()),
@@ -494,6 +497,7 @@ mod tests {
             let ready = &object.status_or_default().conditions[0];
             assert!(ready.message.contains("3Gi of data"), "{ready:?}");
             assert!(ready.message.contains("raise storage.size"), "{ready:?}");
+            assert!(!json!(object.status).to_string().contains("old.db"), "{ready:?}");
 
             // The first reconcile only records the size.
             object.spec.storage.max_size = serde_json::from_value(json!("100Gi")).unwrap();

@@ -28,7 +28,7 @@ pub(crate) mod tests;
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use super::backend_quota::rule::{quota_for_volume, volume_for_quota};
+use super::backend_quota::rule::{QUOTAS_PER_VOLUME, quota_for_volume};
 use super::desired::Cluster;
 use super::prepare::validate::Limits;
 use crate::api::v1alpha1::{QuorateCluster, Storage};
@@ -111,7 +111,9 @@ impl Cluster {
 
     /// Returns the size at which the growth ends. A volume that holds an explicit quota gains nothing by growing.
     fn final_bytes(&self) -> u64 {
-        let useful_bytes = self.explicit_quota_bytes().map_or(u64::MAX, volume_for_quota);
+        let useful_bytes = self
+            .explicit_quota_bytes()
+            .map_or(u64::MAX, |quota| quota.saturating_mul(QUOTAS_PER_VOLUME));
         self.storage_bytes_max.min(useful_bytes)
     }
 

@@ -5,7 +5,7 @@
 //! | reason | begins | ends |
 //! |---|---|---|
 //! | `ExpansionRefused` | the API server or the storage driver refuses a PVC's request | a later request is accepted |
-//! | `ExpansionLate` | a volume lacks its size after [`LATE_AFTER`], or the data gets near its quota first | it has grown |
+//! | `ExpansionLate` | a volume lacks its size, or a member the quota of that size, after [`LATE_AFTER`], or the data gets near its quota first | it has grown |
 //! | `MaxSizeReached` | the live data needs a growth beyond `storage.maxSize` | the spec allows more, or data is deleted |
 //! | `QuotaIsFixed` | the live data needs more than `config.quotaBytes` | the same |
 //! | `OldImage` | the members do not report their live data | they do |
@@ -22,16 +22,17 @@ use super::restore::{Remedy, Shortage};
 use super::{MIB, growth_mark};
 use crate::api::keys::{CLUSTER_UID_LABEL, REQUESTED_BYTES};
 use crate::api::v1alpha1::{ClusterStatus, StorageStatus};
-use crate::cluster::backend_quota::rule::quota_for_volume;
+use crate::cluster::backend_quota::{self, rule::quota_for_volume};
 use crate::cluster::children::{Children, capacity_bytes, granted_bytes, requested_bytes};
 use crate::cluster::desired::Cluster;
-use crate::cluster::state::Observation;
+use crate::cluster::state::{Observation, Subject};
 use crate::conditions::Finding;
 use crate::values::{bytes, quantity};
 
 /// The type of the condition.
 pub(crate) const STORAGE_LIMITED: &str = "StorageLimited";
 const REFUSED: &str = "ExpansionRefused";
+const LATE: &str = "ExpansionLate";
 const MAX_SIZE_REACHED: &str = "MaxSizeReached";
 const QUOTA_IS_FIXED: &str = "QuotaIsFixed";
 const OLD_IMAGE: &str = "OldImage";
@@ -54,7 +55,7 @@ pub(crate) enum LiveData {
 
 impl LiveData {
     /// Only listed members count, because a process of another cluster may have got the address of a dead pod.
-    pub(crate) fn of(Observation { observed, live_bytes, .. }: &Observation) -> Self {
+    fn of(Observation { observed, live_bytes, .. }: &Observation) -> Self {
         let responding = observed.members.iter().filter(|member| observed.report(member).is_some());
         match responding.map(|member| live_bytes.get(&member.ordinal?)).max() {
             None => Self::Unknown,
@@ -73,6 +74,8 @@ pub(crate) struct Volumes<'a> {
     pub(crate) cluster: &'a Cluster,
     pub(crate) children: &'a Children,
     pub(crate) live: LiveData,
+    /// The lowest quota that a responding member enforces.
+    pub(crate) enforced_quota_bytes: Option<u64>,
     /// The latest status.
     pub(crate) status: &'a ClusterStatus,
     pub(crate) now: Timestamp,
@@ -86,7 +89,18 @@ pub(crate) struct RestoreNeed {
     pub(crate) shortage: Option<Shortage>,
 }
 
-impl Volumes<'_> {
+impl<'a> Volumes<'a> {
+    pub(crate) fn of(
+        subject: &'a Subject,
+        seen: &Observation,
+        status: &'a ClusterStatus,
+        now: Timestamp,
+    ) -> Self {
+        let Subject { cluster, children, .. } = subject;
+        let enforced_quota_bytes = backend_quota::reported_bytes(seen);
+        Self { cluster, children, live: LiveData::of(seen), enforced_quota_bytes, status, now }
+    }
+
     // --- The status ------------------------------------------------------------------------------------------------
 
     /// Returns the next `status.storage`. A mistake in the sizes of the spec changes no record.
@@ -113,7 +127,7 @@ impl Volumes<'_> {
             grown_to: grown_bytes
                 .map(|bytes| cluster.size_text(bytes.min(cluster.storage_bytes_max))),
             restore_size,
-            expanding_since: self.unexpanded().next().map(|_| Time(self.expanding_since())),
+            expanding_since: self.quota_before_growth().map(|_| Time(self.expanding_since())),
         })
     }
 
@@ -142,6 +156,17 @@ impl Volumes<'_> {
         })
     }
 
+    /// Returns the quota that counts until a pending growth is complete.
+    ///
+    /// The members accept a larger quota only once all their file systems have the room, whatever the PVCs say.
+    fn quota_before_growth(&self) -> Option<u64> {
+        let cluster = self.cluster;
+        let is_derived = cluster.explicit_quota_bytes().is_none() && !cluster.desired.hibernated;
+        let held_back =
+            self.enforced_quota_bytes.filter(|bytes| is_derived && *bytes < cluster.quota_bytes);
+        self.unexpanded().filter_map(granted_bytes).map(quota_for_volume).chain(held_back).min()
+    }
+
     fn expanding_since(&self) -> Timestamp {
         let recorded = self.status.storage.as_ref().and_then(|old| old.expanding_since.as_ref());
         // Kubernetes stores whole seconds.
@@ -150,12 +175,21 @@ impl Volumes<'_> {
     }
 
     fn late(&self) -> Option<Finding> {
-        let claim = self.unexpanded().min_by_key(|claim| granted_bytes(claim))?;
+        let quota_bytes = self.quota_before_growth()?;
         let since = self.expanding_since();
         let is_late = self.now.duration_since(since) >= LATE_AFTER;
         if !is_late && !self.live.exceeds(self.urgent_mark()) {
             return None;
         }
+        let Some(claim) = self.unexpanded().min_by_key(|claim| granted_bytes(claim)) else {
+            let message = format!(
+                "the PVCs allow a quota of {}, but a member has kept {} since {since}; check that each file system has \
+                 the size of its PVC, and that all members run",
+                quantity(self.cluster.quota_bytes),
+                quantity(quota_bytes)
+            );
+            return Some(Finding::yes(LATE, message));
+        };
         let name = claim.name_any();
         let message = format!(
             "{name} has {}, and has waited since {since} to grow to {}{}; see `kubectl -n {} describe pvc {name}`",
@@ -164,7 +198,7 @@ impl Volumes<'_> {
             driver_remark(claim),
             self.cluster.namespace
         );
-        Some(Finding::yes("ExpansionLate", message))
+        Some(Finding::yes(LATE, message))
     }
 
     /// Describes a growth that the data needs, but that cannot happen.
@@ -222,8 +256,7 @@ impl Volumes<'_> {
 
     /// Returns the live data at which a pending expansion is late, however young it is.
     fn urgent_mark(&self) -> Option<u64> {
-        let smallest_bytes = self.unexpanded().filter_map(granted_bytes).min()?;
-        let mark_bytes = self.lowered_while_limited(quota_for_volume(smallest_bytes) / 4 * 3);
+        let mark_bytes = self.lowered_while_limited(self.quota_before_growth()? / 4 * 3);
         self.cluster.has_max_size().then_some(mark_bytes)
     }
 

@@ -8,17 +8,21 @@
 //! A new PVC is better than an expansion here: it works with any StorageClass, and a cloud allows it at any time.
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use quorate_proto::jobs::{DATA_BYTES_MAX_VARIABLE, Fault};
 
 use super::{MIB, doubled};
 use crate::api::keys::REQUESTED_BYTES;
+use crate::api::v1alpha1::QuorateCluster;
 use crate::backup::{Outcome, job};
 use crate::cluster::backend_quota::rule::{
     FORMER_DEFAULT_BYTES, quota_for_volume, volume_for_quota,
 };
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::DATA;
-use crate::values::quantity;
+use crate::values::{Version, quantity, version};
+
+const FIRST_WITH_LIMIT: Version = (0, 9);
 
 /// The reason why a backup did not fit the PVC of a restore Job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +41,18 @@ pub(crate) enum Remedy {
     Record { size_bytes: u64 },
     /// Only a change of the spec helps. The text names that change.
     Wait(String),
+}
+
+/// Returns the size up to which the operator replaces the PVC of a restore. A Job before release 0.9 ignores its limit, and
+/// reports no shortage, so its PVC never grows.
+pub(crate) fn largest_size(object: &QuorateCluster) -> &Quantity {
+    let release = object.image().tag.as_deref().and_then(version);
+    let storage = &object.spec.storage;
+    let max_size = storage
+        .max_size
+        .as_ref()
+        .filter(|_| release.is_none_or(|release| release >= FIRST_WITH_LIMIT));
+    max_size.unwrap_or(&storage.size)
 }
 
 impl Cluster {

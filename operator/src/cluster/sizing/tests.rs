@@ -39,13 +39,19 @@ pub(crate) fn claim(requested: &str, capacity: &str, is_raised: bool) -> Persist
 struct Fixture {
     object: QuorateCluster,
     children: Children,
+    enforced_quota_bytes: Option<u64>,
     now: Timestamp,
 }
 
 impl Fixture {
     fn new(size: &str, max_size: Option<&str>) -> Self {
         let children = Children { claims: vec![claim(size, size, false)], ..Children::default() };
-        Self { object: growing(size, max_size), children, now: Timestamp::UNIX_EPOCH }
+        Self {
+            object: growing(size, max_size),
+            children,
+            enforced_quota_bytes: None,
+            now: Timestamp::UNIX_EPOCH,
+        }
     }
 
     fn cluster(&self) -> Cluster {
@@ -54,7 +60,14 @@ impl Fixture {
 
     fn with_volumes<T>(&self, live: LiveData, read: impl FnOnce(&Volumes) -> T) -> T {
         let (cluster, status) = (&self.cluster(), &self.object.status_or_default());
-        read(&Volumes { cluster, children: &self.children, live, status, now: self.now })
+        read(&Volumes {
+            cluster,
+            children: &self.children,
+            live,
+            enforced_quota_bytes: self.enforced_quota_bytes,
+            status,
+            now: self.now,
+        })
     }
 
     /// Writes the status. Returns the reason of the condition, or an empty text.
@@ -200,6 +213,17 @@ fn late_expansion_is_reported_until_it_arrives() {
 }
 
 #[test]
+fn quota_that_does_not_follow_the_volumes_is_a_late_expansion() {
+    let mut fixture = Fixture::new("20Gi", Some("100Gi"));
+    fixture.enforced_quota_bytes = Some(2 * GIB);
+    assert_eq!([1025, 1537].map(|mib| fixture.report(live(mib), None)), ["", "ExpansionLate"]);
+    fixture.now += LATE_AFTER;
+    assert_eq!(fixture.report(live(1025), None), "ExpansionLate");
+    fixture.enforced_quota_bytes = Some(4 * GIB);
+    assert_eq!(fixture.report(live(1537), None), "");
+}
+
+#[test]
 fn refused_expansion_is_reported_and_repeated() {
     let mut fixture = Fixture::new("10Gi", Some("100Gi"));
     fixture.size_after(1025);
@@ -329,4 +353,21 @@ fn full_scratch_space_counts_only_on_the_restored_volume() {
     assert_eq!(shortage(None, Fault::FullScratch), None);
     assert_eq!(shortage(None, Fault::TooLarge), disk);
     assert_eq!(shortage(Some("100Gi"), Fault::Denied), None);
+}
+
+#[test]
+fn restored_data_gets_the_quota_of_its_volume_if_the_job_has_checked_it() {
+    for (max_size, tag, expected) in [
+        (Some("100Gi"), "0.9.0", 204 * MIB),
+        (Some("100Gi"), "0.8.0", 2 * GIB),
+        (Some("1Gi"), "0.9.0", 2 * GIB),
+        (None, "0.9.0", 2 * GIB),
+    ] {
+        let mut fixture = Fixture::new("1Gi", max_size);
+        let spec = &mut fixture.object.spec;
+        spec.pods.image.tag = Some(tag.to_owned());
+        spec.bootstrap.from_backup =
+            serde_json::from_value(json!({"backupRef": {"name": "b"}})).unwrap();
+        assert_eq!(fixture.cluster().quota_bytes, expected, "{max_size:?} {tag}");
+    }
 }

@@ -50,7 +50,7 @@ use super::decide::wait::Wait;
 use super::decide::{self, Choice, bootstrap};
 use super::desired::Cluster;
 use super::observed::Id;
-use super::sizing::report::{LiveData, RestoreNeed, STORAGE_LIMITED, Volumes};
+use super::sizing::report::{RestoreNeed, STORAGE_LIMITED, Volumes};
 use super::state::{Observation, Start, Subject};
 use super::topology::MEMBERS_MIN;
 use crate::api::reasons;
@@ -70,7 +70,7 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
     let Observation { observed, start, replacement, .. } = seen;
     let old = &object.status_or_default();
     let generation = object.metadata.generation;
-    let volumes = Volumes { cluster, children, live: LiveData::of(seen), status: old, now };
+    let volumes = Volumes::of(subject, seen, old, now);
     let limited = volumes.finding(applied.refused_expansion.as_deref());
     let situation = Situation {
         cluster,

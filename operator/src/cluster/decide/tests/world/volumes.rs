@@ -42,13 +42,15 @@ pub(crate) struct Cloud {
     /// The volumes, by the UID of their PVC.
     pub(crate) disks: BTreeMap<u64, Disk>,
     pub(crate) live_bytes: u64,
-    /// The quota of the members, which follows the smallest volume, and never falls.
+    /// The largest quota that the operator has given the members. These PVCs lack the record that keeps it from falling.
     pub(crate) quota_bytes: u64,
     /// The number of turns for which the API server refuses each expansion.
     pub(crate) refusing_turns: u32,
     /// Whether the latest reconcile has met such a refusal.
     pub(crate) has_refused: bool,
     set: Option<StatefulSet>,
+    /// The hash of the pods' settings in the first reconcile.
+    template: Option<String>,
     now: Timestamp,
 }
 
@@ -62,6 +64,7 @@ impl Cloud {
             refusing_turns: 0,
             has_refused: false,
             set: None,
+            template: None,
             now: Timestamp::UNIX_EPOCH,
         }
     }
@@ -93,6 +96,14 @@ impl Cloud {
         assert_eq!(cluster.validation_errors, [] as [&str; 0], "{self:#?}");
         world.requests.is_resized = successor::is_outdated(&cluster, &children);
 
+        // Another hash of the pods' settings would restart the members.
+        let first_template = self.template.get_or_insert_with(|| cluster.desired.template.clone());
+        assert_eq!(*first_template, cluster.desired.template, "the growth restarts the members");
+        if let Some(smallest_bytes) = self.disks.values().map(|disk| disk.capacity_bytes).min() {
+            assert_eq!(cluster.quota_bytes, quota_for_volume(smallest_bytes), "{self:#?}");
+        }
+        self.quota_bytes = self.quota_bytes.max(cluster.quota_bytes);
+
         self.has_refused = false;
         for (disk, claim) in self.disks.values_mut().zip(&children.claims) {
             // Kubernetes accepts only a request above the capacity.
@@ -113,8 +124,14 @@ impl Cloud {
         let status = &self.object.status_or_default();
         let live =
             if world.serving() > 0 { LiveData::Bytes(self.live_bytes) } else { LiveData::Unknown };
-        let volumes =
-            Volumes { cluster: &cluster, children: &children, live, status, now: self.now };
+        let volumes = Volumes {
+            cluster: &cluster,
+            children: &children,
+            live,
+            enforced_quota_bytes: Some(self.quota_bytes),
+            status,
+            now: self.now,
+        };
         let finding = volumes.finding(self.has_refused.then_some("exceeded quota"));
         let limited = finding
             .map(|found| condition(&status.conditions, None, STORAGE_LIMITED, found, self.now));
@@ -138,7 +155,7 @@ impl Cloud {
 
     // --- Kubernetes and the cloud ----------------------------------------------------------------------------------
 
-    /// Provides a volume for each new PVC, expands the volumes that are due, and lets the quota follow.
+    /// Provides a volume for each new PVC, and expands the volumes that are due.
     pub(crate) fn advance(&mut self, world: &World) {
         self.now += TURN;
         self.refusing_turns = self.refusing_turns.saturating_sub(1);
@@ -161,7 +178,5 @@ impl Cloud {
                 disk.ready_at = self.now + COOLDOWN;
             }
         }
-        let smallest_bytes = self.disks.values().map(|disk| disk.capacity_bytes).min();
-        self.quota_bytes = self.quota_bytes.max(smallest_bytes.map_or(0, quota_for_volume));
     }
 }
