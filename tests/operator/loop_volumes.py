@@ -8,6 +8,7 @@ import contextlib
 import json
 import os
 import shutil
+import subprocess
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -19,6 +20,8 @@ from kube import NAMESPACE, Failure, apply, get, kubectl, run, temporary
 
 CLASS = "loop"
 POLL_SECONDS = 3
+# On a busy machine, a single call of kubectl may fail.
+FAILURES_MAX = 5
 UNITS = {"Ki": 1 << 10, "Mi": 1 << 20, "Gi": 1 << 30, "Ti": 1 << 40}
 
 
@@ -78,11 +81,14 @@ class Driver:
         return shutil.disk_usage(self.volumes[claim["metadata"]["uid"]].directory).total
 
     def serve(self, stop: threading.Event) -> None:
-        try:
-            while not stop.wait(POLL_SECONDS):
+        failures = 0
+        while not self.error and not stop.wait(POLL_SECONDS):
+            try:
                 self.reconcile()
-        except (Failure, OSError) as error:
-            self.error = error
+                failures = 0
+            except (Failure, OSError, subprocess.TimeoutExpired) as error:
+                failures += 1
+                self.error = error if failures >= FAILURES_MAX else None
 
     def reconcile(self) -> None:
         found = [claim for claim in get("pvc")["items"] if claim["spec"].get("storageClassName") == CLASS]
@@ -92,17 +98,20 @@ class Driver:
         for uid, claim in claims.items():
             size = claim["spec"]["resources"]["requests"]["storage"]
             if uid not in self.volumes:
-                self.provide(claim, size)
-            elif size_bytes(size) > size_bytes(self.volumes[uid].size):
-                self.volumes[uid].expand(size)
+                self.volumes[uid] = Volume.create(self.root / f"loop-{uid}", size)
+            volume = self.volumes[uid]
+            if claim["status"].get("phase") != "Bound":
+                self.provide(claim, volume)
+            elif size_bytes(size) > size_bytes(claim["status"]["capacity"]["storage"]):
+                if size_bytes(size) > size_bytes(volume.size):
+                    volume.expand(size)
                 capacity = {"capacity": {"storage": size}}
-                kubectl("patch", "pv", f"loop-{uid}", "-p", json.dumps({"spec": capacity}))
+                kubectl("patch", "pv", volume.directory.name, "-p", json.dumps({"spec": capacity}))
                 kubectl("patch", "pvc", claim["metadata"]["name"], "--subresource=status", "-p", json.dumps({"status": capacity}))
 
-    def provide(self, claim: dict[str, Any], size: str) -> None:
+    def provide(self, claim: dict[str, Any], volume: Volume) -> None:
         name, uid = claim["metadata"]["name"], claim["metadata"]["uid"]
-        directory = self.root / f"loop-{uid}"
-        self.volumes[uid] = Volume.create(directory, size)
+        directory, size = volume.directory, volume.size
         spec = {
             "accessModes": ["ReadWriteOnce"],
             "capacity": {"storage": size},

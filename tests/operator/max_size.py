@@ -1,6 +1,6 @@
 """The scenarios of suite.py for `storage.maxSize`. They write from this machine, so they need the lab.
 
-GROWTH_MAX_SIZE is the size up to which `grow_volumes` grows, such as `16Gi`. Each volume then takes about a fifth of that
+GROWTH_MAX_SIZE is the size up to which `grow_volumes` grows, a power of two such as `16Gi`. Each volume then takes about a fifth of that
 size on this machine's disk.
 """
 
@@ -9,11 +9,13 @@ import contextlib
 import http.client
 import json
 import os
+import signal
 import tempfile
 import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 from kube import (
@@ -37,6 +39,8 @@ from upgrades import last_commit
 MAX_SIZE = os.environ.get("GROWTH_MAX_SIZE", "4Gi")
 MIB = 1 << 20
 VALUE_BYTES = 400_000
+# The size of the values that are written while the scenario waits, which must not fill the store.
+WAITING_VALUE_BYTES = 5_000
 TINY_KEYS = 64
 # A write is repeated for this long, as a client does while the members elect a leader.
 WRITE_SECONDS_MAX = 60
@@ -54,20 +58,27 @@ class Writer:
         self.name = name
         self.host = ""
         self.rounds = 0
+        self.repeats = 0
+        self.longest_seconds = 0.0
 
     def call(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
-        """Sends a request, and tries other members if one is unavailable. A full store or disk fails at once."""
-        data, give_up = json.dumps(body).encode(), time.monotonic() + WRITE_SECONDS_MAX
+        """Sends a request, and tries other members if one is unavailable. A refusal, as of a full store, fails at once."""
+        data, start = json.dumps(body).encode(), time.monotonic()
         while True:
             self.host = self.host or until(30, "a member is ready", self.ready_host)
             try:
                 with WITHOUT_PROXY.open(f"http://{self.host}:2379/v3/{path}", data, timeout=20) as response:
+                    self.longest_seconds = max(self.longest_seconds, time.monotonic() - start)
                     return dict(json.load(response))
             except (OSError, http.client.HTTPException) as error:
-                words = error.read().decode() if isinstance(error, urllib.error.HTTPError) else repr(error)
-            if "space" in words or time.monotonic() > give_up:
+                words, is_refused = repr(error), False
+                if isinstance(error, urllib.error.HTTPError):
+                    words = error.read().decode()
+                    is_refused = error.code < 500 and error.code != http.HTTPStatus.REQUEST_TIMEOUT
+            if is_refused or "space" in words or time.monotonic() > start + WRITE_SECONDS_MAX:
                 raise Failure(f"{path} failed on {self.host} in round {self.rounds}: {words}; {describe(self.name)}")
             self.host = ""
+            self.repeats += 1
 
     def ready_host(self) -> str | None:
         for pod in pods(self.name).values():
@@ -81,13 +92,17 @@ class Writer:
         status = self.call("maintenance/status", {})
         return int(status.get("dbSizeInUse", 0)), int(status["dbSizeQuota"])
 
+    def write(self, value_bytes: int) -> None:
+        """Writes one transaction with a compressible and a random value of this size, and with tiny values."""
+        values = {"text": b"spec: {replicas: 3}\n" * (value_bytes // 20), "random": os.urandom(value_bytes)}
+        values |= {f"tiny/{number}": b"1" for number in range(TINY_KEYS)}
+        puts = [{"key": encoded(f"data/{self.rounds}/{key}".encode()), "value": encoded(value)} for key, value in values.items()]
+        self.call("kv/txn", {"success": [{"requestPut": put} for put in puts]})
+        self.rounds += 1
+
     def fill(self, stored_bytes: float) -> None:
         while self.sizes()[0] < stored_bytes:
-            values = {"text": b"spec: {replicas: 3}\n" * (VALUE_BYTES // 20), "random": os.urandom(VALUE_BYTES)}
-            values |= {f"tiny/{number}": b"1" for number in range(TINY_KEYS)}
-            puts = [{"key": encoded(f"data/{self.rounds}/{key}".encode()), "value": encoded(value)} for key, value in values.items()]
-            self.call("kv/txn", {"success": [{"requestPut": put} for put in puts]})
-            self.rounds += 1
+            self.write(VALUE_BYTES)
 
     def check_keys(self) -> None:
         found = self.call("kv/range", {"key": encoded(b"data/"), "rangeEnd": encoded(b"data0"), "countOnly": True})
@@ -123,6 +138,17 @@ def containers(name: str) -> dict[str, str]:
     return {key: pod["status"]["containerStatuses"][0]["containerID"] for key, pod in pods(name).items()}
 
 
+def kill(container_id: str) -> None:
+    """Kills the processes of one container, which thus cannot transfer its leadership."""
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if container_id.split("://")[1] in (process / "cgroup").read_text():
+                os.kill(int(process.name), signal.SIGKILL)
+                found.append(process)
+    check(found, f"no process of this machine runs in the container {container_id}")
+
+
 class Growth:
     """A cluster that grows, with the server processes that must survive it."""
 
@@ -132,6 +158,13 @@ class Growth:
         self.writer = Writer(name)
         self.expected = containers(name)
 
+    def keep_writing(self) -> None:
+        """Writes within `until`, which would take a Failure for a condition that does not hold yet."""
+        try:
+            self.writer.write(WAITING_VALUE_BYTES)
+        except Failure as error:
+            raise RuntimeError(error) from error
+
     @contextlib.contextmanager
     def restarting(self, pod: str) -> Iterator[None]:
         """Accepts the restart of one pod, which the block asks for."""
@@ -139,6 +172,7 @@ class Growth:
         before = self.expected[pod]
 
         def is_new() -> bool:
+            self.keep_writing()
             statuses = pods(self.name).get(pod, {}).get("status", {}).get("containerStatuses", [])
             check(any(one["ready"] and one["containerID"] != before for one in statuses), describe(self.name))
             return True
@@ -152,18 +186,21 @@ class Growth:
 
         def has_grown() -> bool:
             self.driver.check()
+            self.keep_writing()
             claims = pvcs(self.name)
             check(all(size_bytes(claim["status"]["capacity"]["storage"]) == size for claim in claims), describe(self.name))
             real = [self.driver.file_system_bytes(claim) for claim in claims]
             check(min(real) > 0.85 * size, f"the file systems have {real} bytes")
-            quota = self.writer.sizes()[1]
-            check(quota > size // 5 - MIB, f"a member has a quota of {quota}; {describe(self.name)}")
+            # The status has the lowest quota of all members.
+            quota = get("qc", self.name)["status"]["quotaBytes"]
+            check(size_bytes(quota) > size // 5 - MIB, f"a member has a quota of {quota}; {describe(self.name)}")
             return True
 
         until(120, f"the volumes have {size // MIB} MiB, with their quota", has_grown)
         found = containers(self.name)
         check(found == self.expected, f"a member has restarted unasked: {self.expected} became {found}")
         print(f"    volumes of {size // MIB} MiB; stored bytes and quota: {self.writer.sizes()}")
+        print(f"    {self.writer.rounds} transactions, {self.writer.repeats} repeated calls, longest {self.writer.longest_seconds:.1f} s")
 
     def meet_faults(self, quota: int) -> None:
         """Fills the store to 80 % while the expansion is refused. On the way, the leader dies and a member is replaced."""
@@ -172,14 +209,13 @@ class Growth:
         await_limit(self.name, "ExpansionRefused")
         leader = ready(self.name)["leader"]
         with self.restarting(leader):
-            kubectl("delete", "pod", leader, "--force", "--grace-period=0")
+            kill(self.expected[leader])
             self.writer.fill(0.8 * quota)
         member = next(member for member in ready(self.name)["members"] if member["name"] != leader)
         with self.restarting(member["name"]):
             annotate(self.name, "replace-member", member["id"])
         size = get("pvc", f"data-{member['name']}")["status"]["capacity"]["storage"]
         check(size == "2Gi", f"the new member did not get the grown size: {describe(self.name)}")
-        allow_expansion(True)
 
 
 def go_back(suite: Any, writer: Writer) -> None:
@@ -206,19 +242,21 @@ class MaxSizeScenarios:
     def grow_volumes(self: Any) -> None:
         """Volumes grow from 1Gi under load, through a refusal and two lost members. No write fails, and no pod restarts."""
         name, size, max_size = "swelling", size_bytes("1Gi"), size_bytes(MAX_SIZE)
-        check(max_size >= 2 * size, f"GROWTH_MAX_SIZE is {MAX_SIZE}, but must be 2Gi or more")
+        check(max_size > size and max_size.bit_count() == 1, f"GROWTH_MAX_SIZE is {MAX_SIZE}, but must be 2Gi, 4Gi, 8Gi or so on")
         storage = {"size": "1Gi", "maxSize": MAX_SIZE, "storageClassName": CLASS, "onDelete": "Delete"}
         with loop_class() as driver, self.cluster(name, storage=storage):
             growth = Growth(name, driver)
             writer = growth.writer
             growth.await_size(size)
             while size < max_size:
-                with self.writes(name, flags=["--writers=1"]):
-                    quota = writer.sizes()[1]
-                    if size == size_bytes("1Gi"):
+                quota = writer.sizes()[1]
+                if size == size_bytes("1Gi"):
+                    with self.writes(name, flags=["--writers=1"]):
                         growth.meet_faults(quota)
+                with self.writes(name, flags=["--writers=1"]):
+                    allow_expansion(True)
                     writer.fill(0.55 * quota)
-                    size = min(2 * size, max_size)
+                    size *= 2
                     growth.await_size(size)
                     await_limit(name, None)
 
@@ -244,6 +282,7 @@ class MaxSizeScenarios:
             sizes = [claim["status"]["capacity"]["storage"] for claim in pvcs(name) if claim["metadata"]["name"].startswith(prefix)]
             check(sizes == ["200Mi"] * 2, f"the restored cluster has {describe(name)}")
             writer = Writer(name)
+            check(writer.sizes()[1] == 40 * MIB, f"the quota does not fit the volumes: {describe(name)}")
             writer.rounds = source.rounds
             writer.fill(writer.sizes()[0] + 1)
             writer.check_keys()
