@@ -49,10 +49,12 @@ class DerivedQuotaScenarios:
             wait_for_quota(100)
 
             # The PVC remembers the quota, although the volume now seems smaller.
-            set_capacity("100Mi")
+            set_capacity("200Mi")
             kubectl("delete", "configmap", CONFIG_MAP)
             kubectl("patch", "qc", NAME, "--subresource=status", "--type=merge", "-p", json.dumps({"status": {"quotaBytes": None}}))
-            file = until(90, "the ConfigMap returns", lambda: get("configmap", CONFIG_MAP))["data"]["backend-quota"]
+            # An idle cluster does not poll the ConfigMap, so another change must start a reconcile.
+            set_capacity("100Mi")
+            file = until(30, "the ConfigMap returns", lambda: get("configmap", CONFIG_MAP))["data"]["backend-quota"]
             check(file.strip() == str(100 * MIB), f"the quota has become {file}")
             wait_for_quota(100)
             check("SmallStorage" not in conditions(NAME), "a derived quota has a warning")

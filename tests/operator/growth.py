@@ -13,8 +13,8 @@ from security import OPERATOR, TLS, roll
 CLUSTERS = 30
 WINDOW_MINUTES = 1
 ARCHIVER_RESTARTS_MAX = 4
-# Ten, and one for each object without a watch: four Secrets of the cluster, the user's Secret, the key and two ConfigMaps.
-REQUESTS_PER_MINUTE_MAX = 10 + 8
+# Ten, and one for each object without a watch: four Secrets of the cluster, the user's Secret, the key and the ConfigMap.
+REQUESTS_PER_MINUTE_MAX = 10 + 7
 
 
 def production(name, target):

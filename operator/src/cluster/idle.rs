@@ -1,19 +1,17 @@
 //! Monitors a settled cluster without reconciles.
 //!
-//! Watches report changes of most objects. A monitor polls the rest: the members, and the cluster's Secrets, its
-//! Certificate and the ConfigMap with its quota, which the operator may not watch. The
-//! [Secrets of users](crate::user_secrets) have a poller of their own. A monitor only triggers a reconcile with fresh
-//! reads, so no step relies on the monitor's observations.
+//! Watches report changes of most objects. A monitor polls the rest: the members, and the cluster's Secrets and
+//! Certificate, which the operator may not watch. The [Secrets of users](crate::user_secrets) have a poller of their
+//! own. A monitor only triggers a reconcile with fresh reads, so no step relies on the monitor's observations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::Secret;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
-use kube::{Api, Client, Resource, ResourceExt as _};
+use kube::{Api, Client, ResourceExt as _};
 use quorate_proto::etcdserverpb::{AuthStatusRequest, Member, ResponseHeader, StatusResponse};
-use serde::de::DeserializeOwned;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::observed::{LAG_ENTRIES_MAX, Ordinal};
@@ -48,8 +46,6 @@ pub(crate) struct Idle {
     pub(crate) namespace: String,
     /// The name of cert-manager's Certificate.
     pub(crate) certificate: Option<String>,
-    /// The name of the ConfigMap with the quota.
-    pub(crate) quota_map: Option<String>,
     pub(crate) own_secrets: Versions,
     pub(crate) supplied_secrets: Versions,
     /// The Secret with the key with which a Job has checked `bootstrap.fromNewest`.
@@ -77,17 +73,6 @@ async fn secret_changed(api: &Api<Secret>, versions: &Versions, round: Duration)
     std::future::pending().await
 }
 
-/// Polls an object, and returns once it is missing. Without a name, it never returns.
-async fn deleted<K: Resource + Clone + DeserializeOwned>(api: &Api<K>, name: Option<&str>) {
-    let Some(name) = name else { return std::future::pending().await };
-    loop {
-        sleep(OWN_ROUND).await;
-        if let Ok(Ok(None)) = timeout(POLL, api.find_metadata(name)).await {
-            return;
-        }
-    }
-}
-
 impl Idle {
     /// `due` is the time after which a reconcile is due without any change.
     pub(crate) fn start(self, client: Client, due: Option<Duration>) -> Next {
@@ -109,7 +94,6 @@ impl Idle {
             () = secret_changed(&api, &self.own_secrets, OWN_ROUND) => {}
             () = secret_changed(&api, &self.supplied_secrets, SUPPLIED_ROUND) => {}
             () = self.forecast_key_changed(client.clone()) => {}
-            () = self.quota_map_deleted(client.clone()) => {}
             () = self.certificate_deleted(client) => {}
         }
     }
@@ -129,16 +113,17 @@ impl Idle {
         }
     }
 
-    async fn quota_map_deleted(&self, client: Client) {
-        let api = Api::<ConfigMap>::namespaced(client, &self.namespace);
-        deleted(&api, self.quota_map.as_deref()).await;
-    }
-
     async fn certificate_deleted(&self, client: Client) {
+        let Some(name) = &self.certificate else { return std::future::pending().await };
         let kind =
             ApiResource::from_gvk(&GroupVersionKind::gvk("cert-manager.io", "v1", "Certificate"));
         let api = Api::<DynamicObject>::namespaced_with(client, &self.namespace, &kind);
-        deleted(&api, self.certificate.as_deref()).await;
+        loop {
+            sleep(OWN_ROUND).await;
+            if let Ok(Ok(None)) = timeout(POLL, api.find_metadata(name)).await {
+                return;
+            }
+        }
     }
 
     async fn are_members_unchanged(&self) -> Option<bool> {

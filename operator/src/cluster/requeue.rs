@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use k8s_openapi::jiff::Timestamp;
 
-use super::apply::backend_quota::keeps_file;
 use super::apply::forecast::rules::Forecast;
 use super::decide::Choice;
 use super::decide::step::Plan;
@@ -60,7 +59,7 @@ impl Requeue<'_> {
         if security.is_busy || security.must_sync_again || is_due_soon {
             return Next::Poll(pause.min(WHILE_WAITING));
         }
-        let Subject { children, cluster, .. } = self.subject;
+        let Subject { cluster, .. } = self.subject;
         let volumes = Volumes::of(self.subject, &seen, self.status, Timestamp::now());
         let calm_live_bytes = volumes.calm_live_bytes();
         let due = self.forecast.pause.into_iter().chain(volumes.pause()).min();
@@ -72,14 +71,8 @@ impl Requeue<'_> {
                 // The monitor needs the auth revision, which only a reconcile with fresh reads has, because only it
                 // compares users.
                 pass.end_if_cached().await;
-                let quota_map = keeps_file(cluster, children).then(|| cluster.backend_quota_name());
-                Idle {
-                    quota_map,
-                    forecast_key: self.forecast.key_version.clone(),
-                    calm_live_bytes,
-                    ..idle
-                }
-                .start(pass.server(), due)
+                Idle { forecast_key: self.forecast.key_version.clone(), calm_live_bytes, ..idle }
+                    .start(pass.server(), due)
             }
         }
     }

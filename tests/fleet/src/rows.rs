@@ -19,8 +19,8 @@ use crate::proxy::{Counts, Proxy, RequestClass, Verb};
 use crate::workloads::{Namespaced, Workloads};
 use crate::{Args, Row, wait_until};
 
-/// The requests a minute that `--check` allows an idle cluster. Eight of them poll objects that cannot be watched.
-const IDLE_REQUESTS_MAX: f64 = 13.0;
+/// The requests a minute that `--check` allows an idle cluster. Seven of them poll objects that cannot be watched.
+const IDLE_REQUESTS_MAX: f64 = 12.0;
 const DELAYS: [Duration; 2] = [Duration::from_millis(1600), Duration::from_secs(3)];
 /// The operator polls members at this interval. The failures are spread over one interval.
 const MEMBER_POLL: Duration = Duration::from_secs(10);

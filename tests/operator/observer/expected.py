@@ -35,7 +35,8 @@ EXPECTED: dict[str, Expected] = {
     "change_class": {"reclassed": NONE},
     "common_metadata": {"labelled": NONE},
     "compact_when_full": {"switched-on": NONE},
-    "derived_quota": {"following": NONE},
+    # The scenario leaves a request unmet, which is late after ten minutes.
+    "derived_quota": {"following": {"ExpansionLate"}},
     "expire": {"expired": NONE},
     "export_consent": {"exporter": NONE},
     "export_renewal": {"renewer": NONE},

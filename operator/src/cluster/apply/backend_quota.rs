@@ -1,7 +1,8 @@
 //! Writes the [quota](crate::cluster::backend_quota) into the ConfigMap that the members see as a file.
 //!
 //! The ConfigMap only mirrors the spec and the records on the PVCs, so its deletion loses nothing. A member keeps its last
-//! quota while the file is missing, and the operator creates the ConfigMap again.
+//! quota while the file is missing, and the next reconcile creates the ConfigMap again. So an idle cluster spends no request
+//! on polling it.
 
 use kube::{Client, ResourceExt as _};
 
@@ -17,7 +18,7 @@ use crate::cluster::state::Observation;
 ///
 /// An invalid quota leaves the last valid one in place. And until a user has asked for the adoption of a deleted cluster,
 /// its pods may still run, and must not get the quota of this spec.
-pub(crate) fn keeps_file(cluster: &Cluster, children: &Children) -> bool {
+fn keeps_file(cluster: &Cluster, children: &Children) -> bool {
     cluster.quota_bytes > 0 && !children.awaits_adoption(&cluster.uid)
 }
 

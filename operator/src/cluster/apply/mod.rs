@@ -12,7 +12,7 @@
 //! | `edits` | the StatefulSet's pod template; this runs right after `prepare` |
 //! | `recreate` | nothing in this phase: a dry run tells `decide` whether the StatefulSet can be recreated |
 
-pub(super) mod backend_quota;
+mod backend_quota;
 pub(super) mod departures;
 pub(super) mod edits;
 pub(super) mod forecast;

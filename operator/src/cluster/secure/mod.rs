@@ -318,7 +318,6 @@ impl Security {
             namespace: cluster.namespace.clone(),
             certificate: (cluster.spec.tls.mode == TlsMode::CertManager)
                 .then(|| renewal.names.issued()),
-            quota_map: None,
             own_secrets,
             supplied_secrets,
             forecast_key: Default::default(),
