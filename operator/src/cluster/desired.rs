@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, 
 use kube::Resource as _;
 use serde_json::{Value, json};
 
+use super::backend_quota::{CONFIG_MAP_SUFFIX, Provisional};
 use super::observed::{Id, Ordinal};
 use crate::api::keys::{
     CLIENT_CERT_LABEL, CLIENT_TLS_LABEL, CLUSTER_LABEL, PEER_PORT, PEER_TLS_LABEL,
@@ -33,6 +34,8 @@ pub(crate) struct Cluster {
     /// The present quota of the store: `config.quotaBytes`, or else the one that the operator has derived. It is 0 if the
     /// spec has an invalid one.
     pub(crate) quota_bytes: u64,
+    /// Set while a derived quota is only a guess, because no member has reported the size of restored or adopted data yet.
+    pub(crate) provisional_quota: Option<Provisional>,
     /// The quota that the hash of the template covers. See [`delivery`](super::backend_quota::delivery).
     pub(crate) hashed_quota: String,
     /// The size that the members' PVCs have or get, see [`sizing`](super::sizing). It is 0 if the spec's sizes are invalid.
@@ -96,7 +99,7 @@ impl Cluster {
     }
 
     pub(crate) fn backend_quota_name(&self) -> String {
-        format!("{}-backend-quota", self.name)
+        format!("{}{CONFIG_MAP_SUFFIX}", self.name)
     }
 
     pub(crate) fn restore_name(&self) -> String {

@@ -132,13 +132,17 @@ def own_claims(facts: Facts) -> dict[str, Json]:
 
 
 def check_derived_quota(facts: Facts) -> Iterator[Contradiction]:
-    """A derived quota is at least a fifth of the smallest volume, in whole MiB."""
+    """A derived quota is at least a fifth of the smallest volume, in whole MiB. More than any volume allows needs a warning."""
     reported = field(facts.cluster, "status", "quotaBytes")
     paths = [("spec", "resources", "requests", "storage"), ("status", "capacity", "storage")]
     sizes = [size_bytes(field(pvc, *path)) or 0 for pvc in own_claims(facts).values() for path in paths]
     due_bytes = min(sizes, default=0) // QUOTAS_PER_VOLUME // 2**20 * 2**20
-    if true_condition(facts.cluster, "Ready") and (size_bytes(reported) or math.inf) < due_bytes:
-        evidence = f"the quota is {reported}, but the volumes allow {due_bytes} bytes"
+    largest_bytes = max([*sizes, size_bytes(field(facts.cluster, "status", "storage", "size")) or 0])
+    allowed_bytes = max(largest_bytes // QUOTAS_PER_VOLUME, 2 * 2**30 if largest_bytes >= 8 * 2**30 else 16 * 2**20)
+    if true_condition(facts.cluster, "StorageLimited"):
+        allowed_bytes = math.inf
+    if true_condition(facts.cluster, "Ready") and not due_bytes <= (size_bytes(reported) or -1) <= allowed_bytes:
+        evidence = f"the quota is {reported}, but the volumes allow {due_bytes} to {allowed_bytes} bytes"
         yield Contradiction("Ready", "the derived quota", OBJECT_SECONDS_MAX, evidence)
 
 

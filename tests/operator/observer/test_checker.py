@@ -83,6 +83,15 @@ class CheckerTest(unittest.TestCase):
         self.status["quotaBytes"] = "4Gi"
         self.assertEqual(self.times(), [])
 
+    def test_derived_quota_must_be_reported_and_fit_a_volume_or_have_a_warning(self) -> None:
+        del self.cluster["spec"]["config"]["quotaBytes"]
+        self.status["quotaBytes"] = "200Gi"
+        self.assertEqual(self.times(), [91])
+        self.status.update(status("Ready", "StorageLimited"))
+        self.assertEqual(self.times(), [])
+        del self.status["quotaBytes"]
+        self.assertEqual(self.times(), [91])
+
     def test_suspended_schedule_contradicts_recoverable(self) -> None:
         self.objects["quoratebackupschedules"]["s"]["spec"]["suspend"] = True
         self.assertEqual(self.times(), [91])

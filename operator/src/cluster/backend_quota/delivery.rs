@@ -2,6 +2,7 @@
 //!
 //! Each pod template has the quota as a flag, with the value of the time at which the template was built. Unless the image
 //! is known to be older than 0.9, the template also mounts the file `backend-quota`, which wins over that flag.
+//! A member accepts a quota up to its flag without checking for room, so a raise that still waits stays out of the flag.
 //!
 //! Members restart when the hash of their settings changes, and since the first release that hash covers the quota. It
 //! must stay the same across an upgrade or a rollback of the operator. So the hash still covers a quota, the *hashed*
@@ -71,6 +72,11 @@ impl Delivery {
             children.claims.iter().any(|claim| claim.annotations().contains_key(QUOTA_BY_FLAG));
         let needs_flag = has_old_member || all.iter().any(Option::is_none);
         Self { needs_flag, mounted: all.into_iter().flatten().collect() }
+    }
+
+    /// Returns whether the present members and those of the next template all get their quota from the file.
+    pub(super) fn is_by_file(&self, spec: &ClusterSpec) -> bool {
+        may_read_file(spec) && !self.needs_flag
     }
 
     /// Returns the quota that the hash of the next template covers. The hash depends on the text, and not only on the size.

@@ -7,8 +7,12 @@
 //! |---|---|
 //! | has had a derived quota | that quota |
 //! | has had an explicit quota, which its owner has removed | room for its data to double, up to that quota |
-//! | has adopted PVCs that know no quota | the flag of their pods, or else the former default of 2Gi |
-//! | starts from a backup | the former default, because the size of the data is unknown until a member runs, unless the PVC may still grow |
+//! | has adopted PVCs that know no quota | room for its data, up to the flag of their pods, or else up to 2Gi |
+//! | starts from a backup | room for its data, up to the former default of 2Gi, unless the PVC may still grow |
+//!
+//! The size of the data is unknown until a member runs. Until then, the cluster gets the upper bound of its row as a
+//! [`Provisional`] quota, so that data which took writes with release 0.8 still does. That bound must not stay: with 2Gi on
+//! a volume of 1Gi, history would fill the disk long before an early compaction begins.
 //!
 //! The floors rely on a [`Record`] on each PVC. The PVCs outlive the operator's process, the status, the ConfigMap, the
 //! StatefulSet and the cluster object, and a new PVC gets the record from the others.
@@ -28,17 +32,21 @@ use quorate_proto::etcdserverpb::StatusResponse;
 use serde::{Deserialize, Serialize};
 
 use self::delivery::Delivery;
-use self::rule::{FORMER_DEFAULT_BYTES, STEP_BYTES, quota_for_volume};
+use self::rule::{FORMER_DEFAULT_BYTES, STEP_BYTES, quota_for_volume, volume_for_quota};
 use super::children::{Children, capacity_bytes, requested_bytes};
 use super::desired::{CONTAINER, Cluster};
+use super::sizing::report::LiveData;
 use super::sizing::restore::largest_size;
 use super::state::Observation;
 use crate::api::keys::{CLUSTER_UID_LABEL, MEMBER_ANNOTATION, QUOTA_RECORD, RESTORE};
 use crate::api::v1alpha1::QuorateCluster;
+use crate::conditions::Finding;
 use crate::values::{bytes, quantity};
 
 /// The flag that gives a member its quota, up to the value.
 pub(crate) const FLAG: &str = "--quota-backend-bytes=";
+/// The end of the name of the ConfigMap with the quota.
+pub(crate) const CONFIG_MAP_SUFFIX: &str = "-backend-quota";
 
 /// The quota that a cluster last had, in bytes. This is the value of the annotation [`QUOTA_RECORD`].
 #[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +54,30 @@ pub(crate) const FLAG: &str = "--quota-backend-bytes=";
 enum Record {
     Derived(u64),
     Explicit(u64),
+    Provisional(Provisional),
+}
+
+/// The bounds of a derived quota for data of unknown size, in bytes. The members get `max` meanwhile.
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Provisional {
+    min: u64,
+    max: u64,
+}
+
+impl Provisional {
+    /// Returns the lasting quota for this data, which includes the history. Data that leaves a quarter of the lower bound
+    /// for writes needs no more, and each restore would otherwise raise the quota of a healthy cluster.
+    fn settle(self, data_bytes: u64) -> u64 {
+        if data_bytes <= self.min / 4 * 3 {
+            self.min
+        } else {
+            room_to_double(data_bytes).min(self.max).max(self.min)
+        }
+    }
+}
+
+fn room_to_double(data_bytes: u64) -> u64 {
+    data_bytes.div_ceil(STEP_BYTES).saturating_mul(2 * STEP_BYTES)
 }
 
 impl Record {
@@ -53,16 +85,17 @@ impl Record {
         serde_json::from_str(claim.annotations.as_ref()?.get(QUOTA_RECORD)?).ok()
     }
 
-    /// Returns the lowest derived quota that may follow this quota. `data_bytes` includes the history.
+    /// Returns the bounds that this quota sets for a derived quota after it. `data_bytes` includes the history.
     ///
     /// An explicit quota may be mistyped, or be the former default on a small volume. If it stayed after its removal, the
     /// volume could fill up, and no `SmallStorage` would warn of that any more.
-    fn floor(self, data_bytes: Option<u64>) -> u64 {
+    fn floor(self, data_bytes: Option<u64>) -> Provisional {
+        let exactly = |quota| Provisional { min: quota, max: quota };
         match (self, data_bytes) {
-            (Self::Derived(quota), _) | (Self::Explicit(quota), None) => quota,
-            (Self::Explicit(quota), Some(data)) => {
-                quota.min(data.div_ceil(STEP_BYTES).saturating_mul(2 * STEP_BYTES))
-            }
+            (Self::Derived(quota), _) => exactly(quota),
+            (Self::Explicit(quota), Some(data)) => exactly(quota.min(room_to_double(data))),
+            (Self::Explicit(quota), None) => Provisional { min: 0, max: quota },
+            (Self::Provisional(bounds), _) => bounds,
         }
     }
 }
@@ -102,7 +135,7 @@ impl QuotaFacts {
         } else if records.is_empty() {
             // A restore under the same name begins with a new PVC, and the former PVCs pass their quota on.
             let former = children.own_claims.iter().filter_map(Record::on);
-            records.extend(former.filter(|record| matches!(record, Record::Derived(_))));
+            records.extend(former.filter(|record| !matches!(record, Record::Explicit(_))));
         }
 
         let sizes = claims.iter().filter_map(volume_bytes);
@@ -116,10 +149,15 @@ impl QuotaFacts {
         }
     }
 
-    /// Returns the cluster's quota in bytes, or 0 if the spec has an invalid one. `storage_bytes` is the size of new PVCs.
-    pub(crate) fn quota_bytes(&self, object: &QuorateCluster, storage_bytes: u64) -> u64 {
+    /// Returns the cluster's quota in bytes, or 0 if the spec has an invalid one, and its bounds if it is provisional.
+    /// `storage_bytes` is the size of new PVCs.
+    pub(crate) fn choose(
+        &self,
+        object: &QuorateCluster,
+        storage_bytes: u64,
+    ) -> (u64, Option<Provisional>) {
         if let Some(explicit) = &object.spec.config.quota_bytes {
-            return bytes(explicit).unwrap_or(0);
+            return (bytes(explicit).unwrap_or(0), None);
         }
         let members = object.status.iter().flat_map(|status| &status.members);
         let data_bytes = members.filter_map(|member| member.db_size).max().map(i64::unsigned_abs);
@@ -129,9 +167,21 @@ impl QuotaFacts {
         let has_checked_fit = object.spec.storage.max_size.is_some()
             && bytes(largest_size(object)) > Some(smallest.max(storage_bytes));
         let needs_floor = has_backup && !self.has_served && !has_checked_fit;
-        let for_backup = needs_floor.then_some(FORMER_DEFAULT_BYTES);
+        let for_backup = needs_floor.then_some(Provisional { min: 0, max: FORMER_DEFAULT_BYTES });
         let floors = self.records.iter().map(|record| record.floor(data_bytes)).chain(for_backup);
-        floors.fold(quota_for_volume(smallest), u64::max)
+        let of_volume = quota_for_volume(smallest);
+        let min = floors.clone().map(|floor| floor.min).fold(of_volume, u64::max);
+        let max = floors.map(|floor| floor.max).fold(min, u64::max);
+        (max, (min < max).then_some(Provisional { min, max }))
+    }
+
+    /// Returns the quota for the flag of the next template. Members that read the file get no more than they enforce, or
+    /// any rolling restart would make a raise count although a file system lacks the room.
+    pub(crate) fn next_flag_bytes(&self, object: &QuorateCluster, quota_bytes: u64) -> u64 {
+        let may_wait = self.has_served && self.delivery.is_by_file(&object.spec);
+        let enforced =
+            object.status.as_ref().and_then(|status| bytes(status.quota_bytes.as_ref()?));
+        enforced.filter(|_| may_wait).map_or(quota_bytes, |enforced| enforced.min(quota_bytes))
     }
 
     /// A PVC that is yet to be created counts too. Otherwise the quota would rise for good while the member with the only
@@ -168,12 +218,57 @@ pub(crate) fn flag_bytes(pod: &PodSpec) -> Option<u64> {
 /// responds proves a volume too. Its PVC must not get the member's ID without a record, or it would look like a PVC of
 /// release 0.8.
 pub(crate) fn record(cluster: &Cluster, children: &Children, seen: &Observation) -> Option<String> {
-    let record = match cluster.spec.config.quota_bytes {
-        Some(_) => Record::Explicit(cluster.quota_bytes),
-        None => Record::Derived(cluster.quota_bytes),
+    let record = match (&cluster.spec.config.quota_bytes, cluster.provisional_quota) {
+        (Some(_), _) => Record::Explicit(cluster.quota_bytes),
+        (None, None) => Record::Derived(cluster.quota_bytes),
+        (None, Some(bounds)) => match measured_bytes(seen) {
+            Some(data_bytes) => Record::Derived(bounds.settle(data_bytes)),
+            None => Record::Provisional(bounds),
+        },
     };
     let is_due = has_volume(children) || !seen.observed.reports.is_empty();
     (is_due && cluster.quota_bytes > 0).then(|| serde_json::json!(record).to_string())
+}
+
+/// Returns the size of the data, once it may end a provisional quota.
+///
+/// The status is no evidence here, because it may still describe the data before a restore. Without a quorum, the only
+/// member that responds may be far behind. And members before release 0.9 would have to restart for the lower quota.
+fn measured_bytes(Observation { observed, without_quota_file, .. }: &Observation) -> Option<u64> {
+    let reports = observed.voters().filter_map(|voter| observed.report(voter));
+    let data_bytes = reports.map(|report| report.db_size.unsigned_abs()).max();
+    data_bytes.filter(|_| observed.has_quorum && without_quota_file.is_empty())
+}
+
+/// Returns the condition `StorageLimited` for a derived quota that the PVC of a new member cannot hold. That happens after
+/// an autoresizer has grown the volumes beyond the spec, and for large data that was restored onto a small volume.
+pub(crate) fn oversized(cluster: &Cluster, live: LiveData) -> Option<Finding> {
+    // A provisional quota normally ends within seconds, but it lasts as long as the members are older than 0.9.
+    let passing = cluster.provisional_quota.filter(|_| live != LiveData::Unreported);
+    let quota_bytes = passing.map_or(cluster.quota_bytes, |bounds| bounds.min);
+    let is_derived = cluster.spec.config.quota_bytes.is_none() && cluster.storage_bytes > 0;
+    (is_derived && quota_bytes > quota_for_volume(cluster.storage_bytes)).then(|| {
+        let message = format!(
+            "new members get a PVC of {}, which can fill up before the data reaches the quota of {}; raise storage.size to {}",
+            cluster.size_text(cluster.storage_bytes).0,
+            quantity(quota_bytes),
+            quantity(volume_for_quota(quota_bytes))
+        );
+        Finding::yes("QuotaMayNotFit", message)
+    })
+}
+
+/// Describes a raise that the members have not accepted yet. Members before release 0.9 restart for it instead.
+pub(crate) fn waiting_raise(cluster: &Cluster, seen: &Observation) -> Option<String> {
+    let reported = reported_bytes(seen).filter(|reported| *reported < cluster.quota_bytes)?;
+    seen.without_quota_file.is_empty().then(|| {
+        format!(
+            "the members still have a quota of {}, because its raise to {} waits until each voter has reported a file \
+             system with the room, and their logs name the voter",
+            quantity(reported),
+            quantity(cluster.quota_bytes)
+        )
+    })
 }
 
 /// Returns the lowest quota that the members report. It lags behind a change, for which they may also lack the room.

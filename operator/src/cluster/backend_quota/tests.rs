@@ -49,6 +49,8 @@ struct World {
     /// The number of pods that Kubernetes has ever created.
     pods_created: i64,
     restarts: usize,
+    /// The size of the data, once a quorum responds.
+    data_bytes: Option<u64>,
 }
 
 impl World {
@@ -58,7 +60,7 @@ impl World {
         let mut object = QuorateCluster::new("demo", typed(spec));
         object.metadata.uid = Some("first".to_owned());
         let children = Children::default();
-        Self { object, children, file_bytes: None, pods_created: 0, restarts: 0 }
+        Self { object, children, file_bytes: None, pods_created: 0, restarts: 0, data_bytes: None }
     }
 
     fn running(tag: &str, size: &str) -> Self {
@@ -114,6 +116,11 @@ impl World {
         let member =
             json!({"name": "", "id": "", "role": "", "healthy": true, "dbSize": data_bytes});
         self.object.status = typed(json!({"members": [member]}));
+    }
+
+    /// Returns the message of `StorageLimited`.
+    fn warning(&self, live: LiveData) -> Option<String> {
+        oversized(&self.cluster(), live).map(|finding| finding.message)
     }
 
     fn resize(&mut self, at: usize, requested: &str, capacity: &str) {
@@ -176,6 +183,7 @@ impl World {
         let observed = self.children.observed(&self.uid());
         let mut seen = Observation { observed, ..Observation::default() };
         seen.observed.cluster_id = Some(Id(9));
+        seen.observed.has_quorum = self.data_bytes.is_some();
         for (ordinal, pod) in (0..).zip(&self.children.pods) {
             let id = Id(u64::from(ordinal) + 1);
             seen.observed.members.push(Member { id, ordinal: Some(ordinal), is_learner: false });
@@ -187,7 +195,7 @@ impl World {
                 term: 1,
                 last_log: (1, 1),
                 applied: 1,
-                db_size: 0,
+                db_size: self.data_bytes.unwrap_or(0).cast_signed(),
                 is_full: false,
             };
             seen.observed.reports.insert(ordinal, report);
@@ -361,6 +369,54 @@ fn operator_rollback_restarts_no_member_of_a_new_cluster() {
 }
 
 #[test]
+fn operator_rollback_restarts_new_members_once_the_grown_quota_is_in_the_spec() {
+    let mut world = World::running("0.9.0", "1Gi");
+    world.grow("100Gi");
+    world.set_quota(Some("20Gi"));
+    assert_eq!((world.quota(), world.restarts), (20 * GIB, 0));
+    assert_ne!(world.cluster().desired.template, world.hash_of_operator_0_8());
+}
+
+#[test]
+fn roll_keeps_a_waiting_raise_out_of_the_flag_unless_the_members_need_it() {
+    for (tag, expected) in
+        [("0.9.1", 2 * GIB), ("latest", 2 * GIB), ("stable", 80 * GIB), ("0.8.0", 80 * GIB)]
+    {
+        let mut world = World::running("0.9.0", "10Gi");
+        world.object.status = typed(json!({"quotaBytes": "2Gi"}));
+        world.set_quota(Some("80Gi"));
+        world.set_tag(tag);
+        assert_eq!(world.quota(), 80 * GIB);
+        assert_eq!(flag_bytes(&world.template().spec.unwrap()), Some(expected), "{tag}");
+    }
+}
+
+#[test]
+fn waiting_raise_is_described_until_all_members_have_it() {
+    let world = World::running("0.9.0", "100Gi");
+    let mut seen = world.observe();
+    let status = |db_size_quota| StatusResponse { db_size_quota, ..Default::default() };
+    seen.replies.statuses = BTreeMap::from([(0, status(20 << 30)), (1, status(4 << 30))]);
+    let text = waiting_raise(&world.cluster(), &seen).unwrap();
+    assert!(text.contains("quota of 4Gi") && text.contains("raise to 20Gi"), "{text}");
+    seen.replies.statuses.insert(1, status(20 << 30));
+    assert_eq!(waiting_raise(&world.cluster(), &seen), None);
+}
+
+#[test]
+fn quota_beyond_the_next_volume_warns_until_the_spec_has_the_size() {
+    let mut world = World::running("0.9.0", "10Gi");
+    assert_eq!(world.warning(LiveData::Bytes(0)), None);
+    // An autoresizer grows the volumes.
+    (0..REPLICAS).for_each(|at| world.resize(at, "100Gi", "100Gi"));
+    assert_eq!(world.quota(), 20 * GIB);
+    let warning = world.warning(LiveData::Bytes(0)).unwrap();
+    assert!(warning.ends_with("raise storage.size to 100Gi"), "{warning}");
+    world.grow("100Gi");
+    assert_eq!(world.warning(LiveData::Bytes(0)), None);
+}
+
+#[test]
 fn removed_quota_leaves_room_for_the_data() {
     for (quota, data_mib, expected_mib) in [
         ("2Gi", Some(1), 204),
@@ -385,23 +441,52 @@ fn removed_quota_leaves_room_for_the_data() {
 }
 
 #[test]
-fn adopted_claims_of_release_0_8_keep_the_former_default() {
-    let mut world = World::of_operator_0_8("0.9.0", "1Gi", "2Gi");
-    world.adopt();
-    world.set_quota(None);
-    assert_eq!(world.quota(), 2 * GIB);
+fn restored_or_adopted_data_keeps_only_the_room_that_it_needs() {
+    let restored = || {
+        let mut world = World::new("0.9.0", "1Gi");
+        world.object.spec.bootstrap =
+            typed(json!({"fromBackup": {"backupRef": {"name": "saved"}}}));
+        world
+    };
+    let adopted = || {
+        let mut world = World::of_operator_0_8("0.9.0", "1Gi", "2Gi");
+        world.adopt();
+        world.set_quota(None);
+        world
+    };
+    for (data_mib, expected_mib) in [(50, 204), (153, 204), (154, 308), (600, 1200), (1500, 2048)] {
+        for mut world in [restored(), adopted()] {
+            assert_eq!((world.quota(), world.warning(LiveData::Unknown)), (2 * GIB, None));
+            // The status may describe the data before a restore.
+            world.report_data(0);
+            assert_eq!(world.quota(), 2 * GIB);
+
+            world.data_bytes = Some(data_mib * MIB);
+            assert_eq!(world.quota(), expected_mib * MIB, "{data_mib}");
+            assert_eq!(world.warning(LiveData::Bytes(0)).is_some(), expected_mib > 204);
+            world.data_bytes = Some(0);
+            assert_eq!((world.quota(), world.restarts), (expected_mib * MIB, 0), "{data_mib}");
+        }
+    }
 }
 
 #[test]
-fn restored_data_keeps_the_former_default() {
-    let mut world = World::new("0.9.0", "1Gi");
+fn old_members_keep_the_former_default_after_a_restore_until_their_upgrade() {
+    let mut world = World::new("0.8.0", "1Gi");
     world.object.spec.bootstrap = typed(json!({"fromBackup": {"backupRef": {"name": "saved"}}}));
-    assert_eq!(world.quota(), 2 * GIB);
-    world.object.spec.bootstrap.from_backup = None;
-    assert_eq!(world.quota(), 2 * GIB);
+    world.data_bytes = Some(MIB);
+    assert_eq!((world.quota(), world.restarts), (2 * GIB, 0));
+    assert!(world.warning(LiveData::Unreported).is_some());
+    world.set_tag("0.9.0");
+    assert_eq!((world.quota(), world.warning(LiveData::Bytes(0))), (204 * MIB, None));
+}
 
+#[test]
+fn restore_in_place_keeps_the_derived_quota() {
     // A restore under the same name leaves one new PVC beside the former ones.
-    for (grown_to, expected) in [("1Gi", 2 * GIB), ("100Gi", 20 * GIB)] {
+    for (grown_to, first, lasting) in
+        [("1Gi", 2 * GIB, 204 * MIB), ("5Gi", 2 * GIB, GIB), ("100Gi", 20 * GIB, 20 * GIB)]
+    {
         let mut world = World::running("0.9.0", grown_to);
         world.object.spec.storage.size.0 = "1Gi".to_owned();
         let former = world.children.claims.iter().map(|claim| claim.metadata.clone());
@@ -411,7 +496,9 @@ fn restored_data_keeps_the_former_default() {
             claims: vec![restored],
             ..Children::default()
         };
-        assert_eq!(world.cluster().quota_bytes, expected);
+        let cluster = world.cluster();
+        assert_eq!(cluster.quota_bytes, first);
+        assert_eq!(cluster.provisional_quota.map_or(first, |bounds| bounds.settle(0)), lasting);
     }
 }
 

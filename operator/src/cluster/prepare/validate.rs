@@ -54,9 +54,10 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
     validation_errors.extend(switches::errors(spec));
     let defaults = object.recorded_defaults().config;
     let Limits { quota, .. } = limits;
-    let quota_bytes = quota.quota_bytes(object, storage_bytes);
+    let (quota_bytes, provisional_quota) = quota.choose(object, storage_bytes);
     let hashed_quota = quota.delivery.hashed_quota(spec, quota_bytes);
-    let flags = flags(&spec.config, quota_bytes).unwrap_or_else(|error| {
+    let flag_bytes = quota.next_flag_bytes(object, quota_bytes);
+    let flags = flags(&spec.config, flag_bytes).unwrap_or_else(|error| {
         validation_errors.push(error);
         Vec::new()
     });
@@ -86,6 +87,7 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         flags,
         switches: switches::turned_on(spec, defaults),
         quota_bytes,
+        provisional_quota,
         hashed_quota,
         storage_bytes,
         storage_bytes_max,
@@ -162,7 +164,8 @@ fn flags(config: &Config, quota_bytes: u64) -> Result<Vec<String>, String> {
 ///
 /// The hash ignores default values. So upgrading the operator restarts no pod, although the new version knows more
 /// settings and may build other templates. That includes the recorded `defaults` of the switches, which an older
-/// operator does not read. It computes the same hash, so a rollback of the operator restarts no pod either.
+/// operator does not read. It computes the same hash, so a rollback of the operator restarts no pod either,
+/// unless the quota has changed without a restart: see [`delivery`].
 fn template_hash(
     spec: &ClusterSpec,
     hashed_quota: &str,

@@ -8,6 +8,7 @@
 //! | `ExpansionLate` | a volume lacks its size, or a member the quota of that size, after [`LATE_AFTER`], or the data gets near its quota first | it has grown |
 //! | `MaxSizeReached` | the live data needs a growth beyond `storage.maxSize` | the spec allows more, or data is deleted |
 //! | `QuotaIsFixed` | the live data needs more than `config.quotaBytes` | the same |
+//! | `QuotaMayNotFit` | a derived quota is [too large](backend_quota::oversized) for a new PVC | `storage.size` is raised |
 //! | `OldImage` | the members do not report their live data | they do |
 
 use std::ops::Range;

@@ -72,6 +72,7 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
     let generation = object.metadata.generation;
     let volumes = Volumes::of(subject, seen, old, now);
     let limited = volumes.finding(applied.refused_expansion.as_deref());
+    let limited = limited.or_else(|| backend_quota::oversized(cluster, volumes.live));
     let situation = Situation {
         cluster,
         observed,
@@ -214,7 +215,7 @@ fn remarks(
         hint: applied.hint.clone().or_else(|| Some(limited?.message.clone())),
         out_of_memory: children.out_of_memory(),
         smallest_volume: children.smallest_volume(),
-        reported_quota_bytes: backend_quota::reported_bytes(seen),
+        waiting_raise: backend_quota::waiting_raise(cluster, seen),
         old_class: storage::old_class(cluster, children),
         unbound_claims: storage::unbound_claims(cluster, children),
         slow_disk: seen.slow_disks.condition(cluster),

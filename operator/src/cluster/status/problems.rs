@@ -29,7 +29,7 @@ pub(super) fn problem(situation: &Situation) -> Option<(&'static str, String)> {
             Some((wait.reason(), wait.message(situation.cluster)))
         }
         _ if situation.observed.own_reports().any(|report| report.is_full) => {
-            Some((reasons::OUT_OF_SPACE, out_of_space(situation.cluster)))
+            Some((reasons::OUT_OF_SPACE, out_of_space(situation.cluster, situation.remarks)))
         }
         _ if let Some(edit) = edit.filter(|edit| edit.is_problem) => {
             Some((reasons::TEMPLATE_EDITED, edit.message.clone()))

@@ -27,8 +27,8 @@ pub(crate) struct Remarks {
     pub(crate) slow_disk: Option<(&'static str, String)>,
     /// The bytes and the name of the smallest bound PVC.
     pub(crate) smallest_volume: Option<(u64, String)>,
-    /// The lowest quota that the members report.
-    pub(crate) reported_quota_bytes: Option<u64>,
+    /// Describes a raise of the quota that the members have not accepted yet.
+    pub(crate) waiting_raise: Option<String>,
     pub(crate) old_class: Option<OldClass>,
     pub(crate) template_edit: Option<EditReport>,
     /// The command that replaces the PVCs which can get no volume.
@@ -57,7 +57,9 @@ pub(crate) fn with_hints(message: String, remarks: &Remarks, members: &[MemberSt
         Some(OldClass::Changed(_)) | None => None,
     };
     let edit = remarks.template_edit.as_ref().map(|edit| edit.message.clone());
-    [edit, untried_class, remarks.hint.clone(), risk].into_iter().fold(message, extended)
+    [edit, untried_class, remarks.hint.clone(), remarks.waiting_raise.clone(), risk]
+        .into_iter()
+        .fold(message, extended)
 }
 
 /// Returns the conditions that exist only while they are true. None of them ends `Ready` by itself.
@@ -102,11 +104,8 @@ fn small_storage(cluster: &Cluster, remarks: &Remarks) -> Option<(&'static str, 
         true => cluster.spec.storage.size.0.clone(),
         false => quantity(volume_bytes),
     };
-    // Members that read the file accept a raised quota only once their file systems have the room.
-    let reported = remarks.reported_quota_bytes.filter(|bytes| *bytes < cluster.quota_bytes);
-    let waiting = reported
-        .map(|bytes| format!("; the members still have a quota of {}", quantity(bytes)))
-        .unwrap_or_default();
+    let waiting =
+        remarks.waiting_raise.as_ref().map(|text| format!("; {text}")).unwrap_or_default();
     let message = format!(
         "a PVC of {size} can fill up before the data reaches the quota of {}, and writes then fail{waiting}; {remedy}",
         quota.0
@@ -147,11 +146,18 @@ pub(crate) fn absence(cluster: &Cluster, observed: &Observed, ordinal: Ordinal) 
     }
 }
 
-pub(crate) fn out_of_space(Cluster { name, namespace, spec, .. }: &Cluster) -> String {
+pub(crate) fn out_of_space(
+    Cluster { name, namespace, spec, .. }: &Cluster,
+    remarks: &Remarks,
+) -> String {
     let explicit = if spec.config.quota_bytes.is_some() { "`config.quotaBytes` or " } else { "" };
+    let remedy = match &remarks.waiting_raise {
+        Some(waiting) => format!("{waiting}; enlarge that file system, or delete keys and compact"),
+        None => format!("delete keys and compact, or raise {explicit}`storage.size`"),
+    };
     format!(
-        "members refuse puts, because the quota or a disk is used up; delete keys and compact, or raise \
-         {explicit}`storage.size`, then run `kubectl -n {namespace} exec {name}-0 -- etcdctl alarm disarm`"
+        "members refuse puts, because the quota or a disk is used up; {remedy}; if the alarm then stays, as it does \
+         before release 0.9, run `kubectl -n {namespace} exec {name}-0 -- etcdctl alarm disarm`"
     )
 }
 
@@ -201,18 +207,25 @@ mod tests {
     }
 
     #[test]
-    fn small_storage_needs_an_explicit_quota_and_names_a_waiting_raise() {
-        let warning = |config, reported_mib: u64| {
-            let mut object = object();
-            object.spec.config = serde_json::from_value(config).unwrap();
-            let remarks =
-                Remarks { reported_quota_bytes: Some(reported_mib << 20), ..Remarks::default() };
-            let cluster = Cluster { quota_bytes: 2 << 30, ..validate(&object, Limits::default()) };
-            small_storage(&cluster, &remarks).map(|(_, text)| text)
-        };
-        assert_eq!(warning(json!({}), 2048), None);
-        let explicit = |reported_mib| warning(json!({"quotaBytes": "2Gi"}), reported_mib).unwrap();
-        assert!(explicit(204).contains("still have a quota of 204Mi"));
-        assert!(!explicit(2048).contains("still have"));
+    fn small_storage_needs_an_explicit_quota() {
+        let cluster = Cluster { quota_bytes: 2 << 30, ..validate(&object(), Limits::default()) };
+        assert_eq!(small_storage(&cluster, &Remarks::default()), None);
+    }
+
+    #[test]
+    fn waiting_raise_is_named_and_replaces_the_advice_to_raise() {
+        let mut object = object();
+        object.spec.config = serde_json::from_value(json!({"quotaBytes": "2Gi"})).unwrap();
+        let cluster = validate(&object, Limits::default());
+        for waiting_raise in [None, Some("the raise waits".to_owned())] {
+            let waits = waiting_raise.is_some();
+            let remarks = Remarks { waiting_raise, ..Remarks::default() };
+            let full = out_of_space(&cluster, &remarks);
+            assert_eq!(full.contains("`storage.size`"), !waits, "{full}");
+            let small = small_storage(&cluster, &remarks).unwrap().1;
+            for message in [full, small, with_hints(String::new(), &remarks, &[])] {
+                assert_eq!(message.contains("the raise waits"), waits, "{message}");
+            }
+        }
     }
 }
