@@ -6,6 +6,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::load::connect;
+use quorate_harness::login::Login;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::different::save;
 use quorate_harness::process::{START_DEADLINE, Server};
@@ -83,10 +84,11 @@ fn member_of_the_operator_compresses_only_with_the_setting() -> Outcome {
     let of_operator = format!("--start-dir={}", start_dir.path().display());
     let mut server = Server::start(&quorate())?;
     server.terminate()?;
-    for (flags, compresses) in
-        [(&[&*of_operator][..], false), (&[&of_operator, "--quorate-compress=true"], true)]
-    {
-        server.respawn_with(flags)?;
+    let join = format!("--join={}", server.peer_url());
+    for (setting, compresses) in [(None, false), (Some("--quorate-compress=true"), true)] {
+        let flags =
+            Vec::from_iter([of_operator.as_str(), join.as_str()].into_iter().chain(setting));
+        server.respawn_with(&flags)?;
         server.wait_healthy(START_DEADLINE)?;
         put_large(&server)?;
         // The stop flushes the rows.
@@ -131,35 +133,24 @@ fn restore_compresses_by_default_except_in_a_job_of_the_operator() -> Outcome {
 /// With `--quorate-compress=false`, this version writes the format of release 0.7.
 #[test]
 fn plain_store_stays_plain_until_a_quorum_accepts_its_member() -> Outcome {
+    let defragment = |server: &Server| {
+        eventually(|| Login::anonymous(&server.url())?.send("Maintenance/Defragment", ()))
+    };
     let mut cluster = Cluster::start_direct(&quorate(), 2)?;
     cluster.terminate(0)?;
     cluster.respawn_with(0, &[OFF])?;
     cluster.wait_healthy(0)?;
-    put_large(&cluster[0])?;
-    // The WAL records the commit of an entry only together with a later entry.
-    Client::open(&cluster[0].url())?.put("later", "")?;
-    (0..2).try_for_each(|member| cluster.kill(member))?;
+    eventually(|| put_large(&cluster[0]))?;
+    (0..2).try_for_each(|member| cluster.terminate(member).map(drop))?;
 
-    // The member applies its WAL without a quorum, and flushes those rows when it stops.
+    // A defragmentation writes each row again.
     cluster.respawn(0)?;
-    eventually(|| {
-        ensure!(cluster[0].metric("etcd_debugging_mvcc_keys_total")? >= 5.0);
-        Ok(())
-    })?;
-    assert_eq!(cluster.terminate(0)?, Some(0));
-    let store = std::fs::read(cluster[0].data_dir().join("member/state.redb"))?;
-    ensure!(store.chunks(4096).any(|page| page == [4; 4096]), "the store lacks the plain value");
+    defragment(&cluster[0])?;
+    assert_eq!(cluster[0].metric(METRIC)?, 0.0);
 
-    (0..2).try_for_each(|member| cluster.respawn(member))?;
+    cluster.restart(1)?;
     cluster.wait_healthy(0)?;
-    assert!(!reports_compression(&cluster[0])?);
-    succeed(Command::new(quorate().path).args([
-        "ctl",
-        "defrag",
-        "--command-timeout=60s",
-        "--endpoints",
-        &cluster[0].url(),
-    ]))?;
-    assert!(reports_compression(&cluster[0])?);
+    defragment(&cluster[0])?;
+    assert_eq!(cluster[0].metric(METRIC)?, 1.0);
     Ok(())
 }

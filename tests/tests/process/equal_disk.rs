@@ -9,6 +9,7 @@ use anyhow::{Result, ensure};
 use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::load::noise;
 use quorate_harness::login::Login;
+use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::disk::Disk;
 use quorate_harness::process::{Ports, START_DEADLINE, Server};
 use quorate_proto::etcdserverpb::MemberAddRequest;
@@ -146,4 +147,23 @@ fn state_snapshot_that_cannot_fit_arrives_once_there_is_room() -> Outcome {
     learner.wait_log("bytes are free; enlarge the disk", START_DEADLINE)?;
     std::fs::remove_file(disk.filler())?;
     assert_same_keys(&leader, &learner)
+}
+
+/// Unlike a new learner, a follower has its former store and its WAL on the disk.
+#[cfg_attr(long, test)]
+fn follower_catches_up_on_an_equal_disk() -> Outcome {
+    let Some(disk) = Disk::mount(DISK_MIB)? else { return Ok(()) };
+    let program = quorate().patient().with(&["--max-wals=1"]);
+    let mut cluster = Cluster::start_prepared(&program, 3, &|member, data_dir, _| {
+        if member == 2 { Ok(symlink(&disk.root, data_dir)?) } else { Ok(()) }
+    })?;
+    cluster.move_leader(0)?;
+    cluster.kill(2)?;
+    let client = Login::anonymous(&cluster[0].url())?;
+    // Each round writes 81 MiB.
+    (0..4).try_for_each(|_| client.outrun_log())?;
+    cluster.wait_wal_released(2)?;
+    cluster.restart(2)?;
+    ensure!(cluster[2].log().contains("receiving a state snapshot"), "{}", cluster[2].log());
+    assert_same_keys(&cluster[0], &cluster[2])
 }

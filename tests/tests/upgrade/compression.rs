@@ -4,6 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_harness::blocking::{Client, succeed};
+use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::{Program, Server};
 
 use super::{Outcome, current, release_0_7, released};
@@ -72,5 +73,27 @@ fn release_0_7_refuses_a_compressed_store_until_it_is_defragmented() -> Outcome 
     server.set_binary(&release_0_7()?);
     server.restart()?;
     assert!(Client::open(&server.url())?.all(revision)? == expected);
+    Ok(())
+}
+
+#[test]
+fn member_without_a_quorum_goes_back_to_0_7() -> Outcome {
+    let mut cluster = Cluster::start_direct(&Program::quorate(release_0_7()?), 2)?;
+    put_large(&cluster[0], "plain")?;
+    let expected = Client::open(&cluster[0].url())?.all(0)?;
+    (0..2).try_for_each(|member| cluster.kill(member))?;
+
+    // The defragmentation writes the stored rows again, and the stop flushes those from the WAL.
+    cluster.as_mut()[0].set_binary(&current());
+    cluster.respawn(0)?;
+    cluster.wait_log(0, "no connection to a peer")?;
+    let endpoint = format!("--endpoints={}", cluster[0].url());
+    succeed(Command::new(current()).args(["ctl", "defrag", "--command-timeout=60s", &endpoint]))?;
+    assert_eq!(cluster.terminate(0)?, Some(0));
+
+    cluster.as_mut()[0].set_binary(&release_0_7()?);
+    (0..2).try_for_each(|member| cluster.respawn(member))?;
+    cluster.wait_healthy(0)?;
+    assert!(Client::open(&cluster[0].url())?.all(0)? == expected);
     Ok(())
 }
