@@ -38,10 +38,12 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// state.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(20);
-/// A [`Misfit`] lasts so many times as long as its transfer has taken.
+/// A [`Misfit`] lasts so many times as long as its transfer has taken, up to a bound.
 const MISFIT_PAUSE_FACTOR: u32 = 10;
-/// A [`Misfit`] ends once the state or the free space has changed by this share.
-const MISFIT_CHANGE_SHARE: u64 = 16;
+const MISFIT_PAUSE_MAX: Duration = Duration::from_secs(300);
+/// A [`Misfit`] ends once the state has shrunk by this share, or once so many more bytes are free.
+const MISFIT_SHRINK_SHARE: u64 = 16;
+const MISFIT_FREED_BYTES: u64 = 1 << 20;
 
 /// The details of a status about a full disk, and about any other failure to store a state.
 const NO_SPACE: &[u8] = b"quorate: no space";
@@ -212,11 +214,11 @@ pub async fn offer(handle: &Handle, head: &StateHead) -> Result<bool, RequestErr
     }
 }
 
-/// A state that has not fitted the disk.
+/// A state that could only fit the disk by its compression, and has not.
 ///
-/// With compression, only the transfer itself shows that. The leader would repeat it every few seconds, and each attempt
+/// Only the transfer itself shows that. The leader would repeat the transfer every few seconds, and each attempt
 /// would fill the disk down to its reserve. So the member refuses the next attempts at once, until more space is free, the
-/// state has shrunk, or much time has passed, in which other values may have replaced those that do not compress.
+/// state has shrunk, or a pause has passed. Other values may then have replaced those that do not compress.
 struct Misfit {
     size_bytes: u64,
     free_bytes: u64,
@@ -227,8 +229,8 @@ struct Misfit {
 impl Misfit {
     /// Returns whether a state of `size_bytes` would fail in the same way.
     fn would_repeat(&self, size_bytes: u64, free_bytes: u64, now: Instant) -> bool {
-        let has_shrunk = size_bytes < self.size_bytes - self.size_bytes / MISFIT_CHANGE_SHARE;
-        let has_more_space = free_bytes > self.free_bytes + self.free_bytes / MISFIT_CHANGE_SHARE;
+        let has_shrunk = size_bytes < self.size_bytes - self.size_bytes / MISFIT_SHRINK_SHARE;
+        let has_more_space = free_bytes > self.free_bytes + MISFIT_FREED_BYTES;
         now < self.until && !has_shrunk && !has_more_space
     }
 }
@@ -260,7 +262,8 @@ impl Receiver {
             Status::invalid_argument("the first request does not describe the state")
         })?;
         let storage = self.storage.clone();
-        let free_bytes = blocking(move || storage.fs.free_space(&storage.dir)).await?.free_bytes;
+        let space = blocking(move || storage.fs.free_space(&storage.dir)).await?;
+        let free_bytes = space.free_bytes;
         let began = Instant::now();
         if let Some(last) =
             misfit.as_ref().filter(|last| last.would_repeat(head.size_bytes, free_bytes, began))
@@ -274,8 +277,12 @@ impl Receiver {
             "receiving a state snapshot, because this member lags too far for the log"
         );
         let stored = store(self.storage.clone(), &head, first, requests).await;
-        *misfit = stored.clone().err().filter(is_lack_of_space).map(|refusal| {
-            let until = Instant::now() + MISFIT_PAUSE_FACTOR * began.elapsed();
+        // If the plain rows had room, another program may have filled the disk for a moment.
+        let fits_plain = free_bytes >= head.size_bytes.saturating_add(space.low_bytes());
+        let refusal = stored.clone().err().filter(|status| is_lack_of_space(status) && !fits_plain);
+        *misfit = refusal.map(|refusal| {
+            let until =
+                Instant::now() + MISFIT_PAUSE_MAX.min(MISFIT_PAUSE_FACTOR * began.elapsed());
             Misfit { size_bytes: head.size_bytes, free_bytes, until, refusal }
         });
         stored.inspect_err(|status| {
@@ -460,7 +467,7 @@ mod tests {
         assert!(misfit.would_repeat(990, 510, now), "both numbers vary a little");
         assert!(misfit.would_repeat(2000, 400, now));
         assert!(!misfit.would_repeat(900, 500, now), "keys were deleted");
-        assert!(!misfit.would_repeat(1000, 600, now), "the disk was enlarged");
+        assert!(!misfit.would_repeat(1000, 2 << 20, now), "the disk was enlarged");
         assert!(!misfit.would_repeat(1000, 500, until));
     }
 }

@@ -186,6 +186,9 @@ impl StateStore {
     /// The store may be from release 0.7 or older, which cannot open it after the first compressed row. A start flushes the
     /// entries that it replays from the WAL, also if its peers then refuse the member. The user must then still be able to
     /// start the former binary. The header does not name its release, so every plain store waits.
+    ///
+    /// A state from a peer does not wait, because it may only fit the disk with compression. Its sender is a leader, or, in
+    /// the repair of a store that no release could open any more, a donor that has accepted this member.
     pub(crate) fn set_compression_once_accepted(&mut self, compression: Compression) {
         if self.is_compressed() {
             self.compression = compression;
