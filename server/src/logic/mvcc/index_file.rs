@@ -6,7 +6,8 @@
 //!
 //! # Compactions and the index file
 //!
-//! A start repeats the compactions that came after its index file. They delete the rows that the index has.
+//! A start drops the rows of the compactions that have finished since its index file, and repeats an unfinished one. That
+//! compaction deletes the rows that the index has.
 //! If a compaction had removed a row from the index, but not yet from the state store, the row would stay
 //! there for ever. So the file is written between two compactions: it waits for the end of the one that has
 //! begun, and keeps the next one from beginning.
@@ -148,7 +149,7 @@ pub struct StoredRevisions {
     pub compact_scheduled: i64,
     /// The last compaction that had begun, or -1. The state store may lack rows of it.
     pub compact_begun: i64,
-    /// The last finished compaction, or -1. If the index file is older, the last compaction that it knows.
+    /// The last finished compaction, or -1. If the index still has rows of that compaction, an earlier one.
     /// The key space repeats every compaction from there to `compact_scheduled`.
     pub compact_finished: i64,
 }

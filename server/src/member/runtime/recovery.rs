@@ -361,12 +361,12 @@ fn restore(
     let usable = |chain: &Increments| stored_revisions.compact_begun <= chain.head.flushed_revision;
     if let Some((reader, increments)) = loaded.reader.zip(increments.filter(usable)) {
         let head = increments.head;
-        match restore_index_file(setup.limits, reader, increments) {
+        // The store has finished this compaction, but the index file may still have its rows. Together with the rows that
+        // have taken their place since, they might not fit into the memory.
+        let compact_finished = stored_revisions.compact_finished.min(head.flushed_revision);
+        match restore_index_file(setup.limits, reader, increments, compact_finished) {
             Ok(restorer) => {
                 reporter.report.index_file_revision = head.flushed_revision;
-                // The index file still has entries that were compacted after it was written. Compact again
-                // from there.
-                let compact_finished = stored_revisions.compact_finished.min(head.compact_revision);
                 let stored_revisions = StoredRevisions { compact_finished, ..stored_revisions };
                 return add_rows(restorer, head.flushed_revision, stored_revisions, rows, reporter);
             }
@@ -418,10 +418,12 @@ pub(crate) fn attach_keys(key_space: &KeySpace, lessor: &mut Lessor) {
     }
 }
 
+/// Loads an index file, and drops the rows that compactions up to `compact_finished` have deleted from the state store.
 fn restore_index_file(
     limits: Limits,
     reader: IndexFileReader,
     increments: Increments,
+    compact_finished: i64,
 ) -> Result<Restorer, String> {
     let whole = reader.head();
     let path = reader.path().display().to_string();
@@ -434,8 +436,9 @@ fn restore_index_file(
         let added = restorer.increment_chunk(&chunk);
         added.map_err(|error| format!("an increment of {path}: {error}"))?;
     }
-    if increments.head.compact_revision > whole.compact_revision {
-        restorer.drop_compacted(increments.head.compact_revision);
+    let compacted = increments.head.compact_revision.max(compact_finished);
+    if compacted > whole.compact_revision {
+        restorer.drop_compacted(compacted);
     }
     Ok(restorer)
 }
