@@ -206,7 +206,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     tokio::spawn(services.api.clone().watch_streams(election_timeout));
     let corruption = config.monitor.corruption;
     tokio::spawn(corruption::run(handle.clone(), corruption));
-    tokio::spawn(options::follow_memory_limit(member.log_limits.clone()));
+    tokio::spawn(options::follow_memory_limit(config, handle.clone(), member.log_limits.clone()));
     recover_file::spawn_watch(config, &setup, &handle);
     let gate = ReadyGate { services_sender, services, checks_keys: corruption.at_start };
     tokio::spawn(gate.open_once_led(handle.clone(), client_addresses(config)));

@@ -9,10 +9,12 @@ use crate::config::{AutoCompaction, AutoDisarm, Config, REQUEST_BYTES_MAX, proce
 use crate::logic::consensus;
 use crate::logic::mvcc::Limits;
 use crate::logic::replica::{
-    self, DivergenceCheck, FlushLimits, LeaseConfig, LogLimits, MembershipConfig, SpaceLimits,
+    self, DivergenceCheck, FlushLimits, IndexCapacity, LeaseConfig, LogLimits, MembershipConfig,
+    SpaceLimits,
 };
 use crate::logic::state_machine::Member;
 use crate::member::peer::StateStorage;
+use crate::member::runtime::handle::Handle;
 use crate::member::runtime::{AllOptions, Options, Setup, Survival};
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::{DataDir, MadeWith};
@@ -223,18 +225,31 @@ fn divergence_check(config: &Config) -> DivergenceCheck {
     }
 }
 
-/// Adapts the entries in memory to a limit that changes in place. The budgets of the listeners read that limit themselves.
-pub(super) async fn follow_memory_limit(owner: SyncSender<LogLimits>) {
+/// Sets the capacity of the key index. Returns the task that adapts that capacity, and the entries in memory, to a limit
+/// that changes in place. The budgets of the listeners read that limit themselves.
+pub(super) fn follow_memory_limit(
+    config: &Config,
+    handle: Handle,
+    owner: SyncSender<LogLimits>,
+) -> impl Future<Output = ()> + use<> {
+    let caches_bytes = config.storage.window_bytes.saturating_add(config.storage.cache_bytes);
+    let limit_index = move |limit_bytes: usize| {
+        handle.set_index_capacity(IndexCapacity::within(limit_bytes as u64, caches_bytes));
+    };
+    limit_index(process_memory::limit_bytes());
     let mut known_bytes = None;
-    loop {
-        if let Some(limit_bytes) = process_memory::present_limit_bytes() {
-            // Fails while the owner thread is busy. The next round repeats the limits.
-            let _ = owner.try_send(log_limits(limit_bytes));
-            if known_bytes.replace(limit_bytes).is_some_and(|known| known != limit_bytes) {
-                tracing::info!(limit_bytes, "the memory limit has changed");
+    async move {
+        loop {
+            if let Some(limit_bytes) = process_memory::present_limit_bytes() {
+                limit_index(limit_bytes);
+                // Fails while the owner thread is busy. The next round repeats the limits.
+                let _ = owner.try_send(log_limits(limit_bytes));
+                if known_bytes.replace(limit_bytes).is_some_and(|known| known != limit_bytes) {
+                    tracing::info!(limit_bytes, "the memory limit has changed");
+                }
             }
+            tokio::time::sleep(MEMORY_LIMIT_INTERVAL).await;
         }
-        tokio::time::sleep(MEMORY_LIMIT_INTERVAL).await;
     }
 }
 

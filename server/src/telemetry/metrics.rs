@@ -255,6 +255,16 @@ metrics! {
         early_compactions: IntCounter =
             "quorate_early_compactions_total", "Compactions that this member proposed because the store was nearly full.";
     }
+    index_memory: IndexMemoryMetrics {
+        bytes: IntGauge =
+            "quorate_index_memory_bytes", "Memory that keys, old versions and leases need, with a reserve for their deletion.";
+        live_bytes: IntGauge =
+            "quorate_index_memory_live_bytes", "The part of that memory which no compaction frees.";
+        capacity_bytes: IntGauge =
+            "quorate_index_memory_capacity_bytes", "Memory that the key index may need. New keys are refused at 90 % of live data.";
+        refused_writes: IntCounter =
+            "quorate_index_memory_refused_writes_total", "Writes that this member refused because the key index had no memory.";
+    }
     compression: CompressionMetrics {
         is_compressed: IntGauge =
             "quorate_state_store_compressed", "1 if the state store may have compressed rows, so that release 0.7 refuses it.";

@@ -154,6 +154,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "member::fair",
             "member::load",
             "member::quota",
+            "text",
         ],
     ),
     // A state snapshot goes from the state store of one member to that of another.

@@ -17,14 +17,13 @@
 //! While a pin delays 100, an earlier compaction that the pin allows runs instead. Otherwise overlapping readers and
 //! frequent compactions would never let any compaction begin.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
 use super::RowKey;
-use super::index::Index;
+use super::index::{Index, RowSize};
 use super::read::HASHES_MAX;
-use super::rows::ROW_OVERHEAD_BYTES;
 
 pub(super) struct Compaction {
     /// The last compaction that was scheduled. Reads below it are refused.
@@ -55,15 +54,15 @@ struct Walk {
     revision: i64,
     /// The key to continue from. Some of its rows may be removed already.
     next: Option<Bytes>,
-    /// Removed rows with their cost in bytes. The map sorts them as they come, so that no step sorts all.
-    removed: BTreeMap<RowKey, u64>,
+    /// The set sorts the removed rows as they come, so that no step sorts all.
+    removed: BTreeSet<RowSize>,
 }
 
 /// The rows that one compaction removed from the index.
 struct Batch {
     revision: i64,
-    /// Rows that no flush has taken yet, with their cost in bytes.
-    rows: BTreeMap<RowKey, u64>,
+    /// Rows that no flush has taken yet.
+    rows: BTreeSet<RowSize>,
     /// Rows that a flush has taken, but whose deletion is not durable yet.
     taken: usize,
 }
@@ -128,6 +127,12 @@ impl Compaction {
         self.undeleted_bytes
     }
 
+    /// Returns the number of rows in [`Self::undeleted_bytes`].
+    pub(super) fn undeleted_rows(&self) -> usize {
+        let of_batches = self.batches.iter().map(|batch| batch.rows.len() + batch.taken);
+        of_batches.sum::<usize>() + self.walk.as_ref().map_or(0, |walk| walk.removed.len())
+    }
+
     pub(super) fn has_deletions(&self) -> bool {
         self.batches.iter().any(|batch| !batch.rows.is_empty())
     }
@@ -185,15 +190,15 @@ impl Compaction {
         let walk = self.walk.get_or_insert_with(|| Walk {
             revision,
             next: None,
-            removed: BTreeMap::new(),
+            removed: BTreeSet::new(),
         });
         let mut removed = Vec::new();
         walk.next = index.compact(walk.next.as_deref(), steps_max, walk.revision, &mut removed);
         for (key, stored_bytes) in removed {
-            let cost = key.as_bytes().len() as u64 + u64::from(stored_bytes) + ROW_OVERHEAD_BYTES;
-            self.undeleted_bytes += cost;
+            let row = RowSize::new(key, stored_bytes);
+            self.undeleted_bytes += row.cost_bytes();
             self.removed_rows += 1;
-            walk.removed.insert(key, cost);
+            walk.removed.insert(row);
         }
         if walk.next.is_some() {
             return None;
@@ -208,10 +213,10 @@ impl Compaction {
     /// Returns the number of the next deletions whose rows add up to `bytes_max`, but at most `rows_max`.
     pub(super) fn deletions_within(&self, rows_max: usize, bytes_max: u64) -> usize {
         let next = self.batches.iter().find(|batch| !batch.rows.is_empty());
-        let mut costs = next.into_iter().flat_map(|batch| batch.rows.values()).take(rows_max);
+        let mut rows = next.into_iter().flat_map(|batch| &batch.rows).take(rows_max);
         let mut bytes = 0;
-        let last = costs.position(|cost| {
-            bytes += cost;
+        let last = rows.position(|row| {
+            bytes += row.cost_bytes();
             bytes >= bytes_max
         });
         last.map_or(rows_max, |last| last + 1)
@@ -231,11 +236,11 @@ impl Compaction {
         let Some(batch) = batch else { return 0 };
         let from = keys.len();
         while keys.len() < from.saturating_add(rows_max)
-            && let Some((key, cost)) = batch.rows.pop_first()
+            && let Some(row) = batch.rows.pop_first()
         {
             batch.taken += 1;
-            self.taken_bytes.push_back(cost);
-            keys.push(key);
+            self.taken_bytes.push_back(row.cost_bytes());
+            keys.push(row.key());
         }
         keys.len() - from
     }

@@ -57,6 +57,8 @@ pub(crate) enum CutStep {
 #[derive(Debug)]
 pub(crate) struct HistoryCut {
     goal: CutGoal,
+    /// If set, each row counts as so many bytes instead of its size.
+    row_bytes: Option<u64>,
     /// The compact revision when the search began.
     compacted: i64,
     /// The result is in `first..=last`, or just before it.
@@ -106,7 +108,13 @@ impl HistoryCut {
         let last = keys.current_revision();
         assert!(first <= last, "a compaction advances by at least one revision");
         let buckets = vec![Bucket::default(); BUCKETS];
-        Self { goal, compacted, first, last, earlier: Bucket::default(), buckets, position: None }
+        let earlier = Bucket::default();
+        Self { goal, row_bytes: None, compacted, first, last, earlier, buckets, position: None }
+    }
+
+    /// Starts a search as [`HistoryCut::new`] for a goal in memory, of which each row takes `row_bytes` whatever its value.
+    pub(crate) fn by_rows(keys: &KeySpace, goal: CutGoal, row_bytes: u64) -> Self {
+        Self { row_bytes: Some(row_bytes), ..Self::new(keys, goal) }
     }
 
     /// Returns whether a compaction has been scheduled since the search began.
@@ -118,12 +126,13 @@ impl HistoryCut {
     pub(crate) fn step(&mut self, keys: &KeySpace) -> CutStep {
         let width = self.bucket_width();
         let first = self.first;
-        let Self { earlier, buckets, .. } = self;
+        let Self { earlier, buckets, row_bytes, .. } = self;
         self.position = keys.index().freed_rows(
             self.position.as_ref(),
             keys.bounds().step(STEP_ROWS),
             self.compacted..=self.last,
             &mut |FreedRow { main, bytes, is_deleted_value, is_tombstone }| {
+                let bytes = row_bytes.unwrap_or(bytes);
                 let bucket = match main - first {
                     ..0 => &mut *earlier,
                     offset => &mut buckets[(offset / width) as usize],

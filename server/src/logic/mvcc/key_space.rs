@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::compaction::Compaction;
 use super::index::Index;
 use super::window::{Evicted, Window};
-use super::{Digest, KeyRange, MvccError, Revision, Row, RowKey, Tally, tombstones};
+use super::{Digest, Footprint, KeyRange, MvccError, Revision, Row, RowKey, Tally, tombstones};
 
 /// Limits the work of a single step, so that no step holds a lock or a thread for long.
 ///
@@ -236,6 +236,11 @@ impl KeySpace {
     /// Returns the part of [`Sizes::in_use_bytes`] in tombstones.
     pub(crate) fn tombstone_bytes(&self) -> u64 {
         self.index.tombstone_bytes()
+    }
+
+    /// Returns the memory that the keys need, including the rows that a running compaction still remembers.
+    pub(crate) fn footprint(&self) -> Footprint {
+        self.index.footprint() + Footprint::of_removed_rows(self.compaction.undeleted_rows())
     }
 
     /// Returns `revision` if it can be read. 0 or less stands for the current revision.

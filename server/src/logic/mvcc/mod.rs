@@ -75,7 +75,7 @@ pub use compare::CompareRead;
 pub(crate) use digest::{Digest, Mutation};
 pub(crate) use history_cut::{Cut, CutGoal, CutStep, HistoryCut};
 pub use index::IndexChunkError;
-pub(crate) use index::{KeyRows, RowSize};
+pub(crate) use index::{Footprint, KeyRows, RowSize};
 pub(crate) use index_file::IndexedRow;
 pub use index_file::{CompactionHold, DamagedRow, IndexFileRead, Restorer, StoredRevisions};
 pub use key_space::{Bounds, Counts, KeySpace, LeaseChange, Limits, Sizes, Unflushed};

@@ -29,6 +29,8 @@ mod divergence;
 mod early_compaction;
 mod event;
 mod flushing;
+mod index_compaction;
+mod index_room;
 #[cfg(feature = "simulation")]
 mod invariants;
 mod kept_log;
@@ -87,6 +89,8 @@ pub use event::{
     RequestId, TimeToLive,
 };
 pub use flushing::FlushLimits;
+pub(crate) use index_compaction::{IndexCompaction, IndexFill, IndexPressure};
+pub(crate) use index_room::{Capacities, IndexCapacity};
 pub(crate) use kept_log::SpaceLeft;
 pub use leases::{LEASE_KEYS_MAX, LEASES_MAX, LeaseConfig};
 pub use membership::MembershipConfig;
@@ -338,7 +342,7 @@ impl Replica {
     ///    note the contact with the leader or the quorum.
     /// 9. Free memory: trim the raft log, compact history, and evict flushed rows. Each is a short step, so
     ///    that requests do not wait.
-    /// 10. Decide which quota counts. Work towards an early compaction, if the store is nearly full.
+    /// 10. Decide which quota counts. Work towards an early compaction, if the store or the key index is nearly full.
     /// 11. Flush if it is due. The batch then contains the deletions of step 9 as well.
     ///
     /// # Errors
@@ -360,6 +364,7 @@ impl Replica {
         self.free_memory();
         self.follow_quota();
         self.compact_early();
+        self.compact_index_early();
         self.flush_if_due(effects);
         Ok(())
     }
@@ -367,7 +372,9 @@ impl Replica {
     /// Returns whether [`Replica::settle`] has more to do even if no event arrives.
     pub fn has_work(&self) -> bool {
         let can_apply = !self.progress.is_idle() && !self.is_apply_paused();
-        let can_free_memory = self.view.compaction_runnable() || self.view.is_evictable();
+        let can_free_memory = self.view.compaction_runnable()
+            || self.view.is_evictable()
+            || self.no_space.index_compactor.has_work();
         let has_early_work = self.early.as_ref().is_some_and(EarlyCompactor::has_work);
         can_apply || self.leases.has_work() || can_free_memory || has_early_work
     }

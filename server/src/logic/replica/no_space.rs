@@ -16,6 +16,7 @@ use bytes::Bytes;
 
 use super::Replica;
 use super::event::{Effect, Reply, RequestError, RequestId};
+use super::index_compaction::IndexCompactor;
 use crate::logic::state_machine::{
     Alarm, AlarmAction, AlarmKind, Command, Raiser, Request, StateMachine, internal,
 };
@@ -45,6 +46,8 @@ pub(super) struct NoSpaceAlarm {
     next_proposal_tick: u64,
     /// Refused writes with the ticks at which they time out, ascending.
     refused: Vec<(RequestId, u64)>,
+    /// A full key index raises no alarm, but it needs compactions too.
+    pub(super) index_compactor: IndexCompactor,
 }
 
 impl NoSpaceAlarm {
@@ -63,6 +66,7 @@ impl NoSpaceAlarm {
             disk_is_low: false,
             next_proposal_tick: 0,
             refused: Vec::new(),
+            index_compactor: IndexCompactor::default(),
         }
     }
 

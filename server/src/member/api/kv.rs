@@ -217,6 +217,7 @@ impl KvService {
         let operations = Operations::of_put(&request);
         validate::put(&request)?;
         let reservation = self.context.clear_put(caller, &request).await?;
+        let _in_index = self.context.clear_put_in_index(caller, &request).await?;
         let (header, outcome, pin) = self.write(caller, Command::Put(request), reservation).await?;
         stages::describe(|| attributes::of_response(Some(header), None));
         let reader = &mut RowReader::for_write(&self.context, caller);
@@ -249,8 +250,10 @@ impl KvService {
         validate::txn(&request, self.context.limits().txn_ops_max)?;
         let operations = TxnOperations::of(&request);
         let mut clearance = self.context.clear_txn(caller, &mut request).await?;
+        let in_index = self.context.clear_txn_in_index(caller, &mut request).await?;
         let reply = self.run_txn(caller, request, clearance.reservation.take()).await?;
         self.context.check_branch(&clearance, reply.succeeded)?;
+        self.context.check_branch_in_index(&in_index, reply.succeeded)?;
         stages::describe(|| attributes::of_response(reply.header, None));
         operations.complete(&reply, caller);
         Ok(reply)

@@ -82,6 +82,7 @@ impl LeaseService {
         let id = if id == 0 { handle.new_lease_id() } else { id };
         // Raised before the proposal: members with different timeouts must apply the same TTL.
         let ttl = ttl.max(handle.lease_ttl_min_s());
+        let _in_index = self.context.clear_lease_in_index(caller).await?;
         let header = self.apply(caller, Command::LeaseGrant(LeaseGrantRequest { ttl, id })).await?;
         #[allow(clippy::cast_precision_loss)] // For a bucket of a histogram.
         self.context.metrics().lease.ttl_seconds.observe(ttl as f64);

@@ -3,7 +3,8 @@
 //! # A put, from the socket to the owner thread and back
 //!
 //! 1. [`crate::member::grpc`] decodes the request. The table in `methods` checks its policy and finds its `Caller`.
-//! 2. `KvService::put` (`kv`) checks the request (`validate`), and the quotas of its key (`quotas`).
+//! 2. `KvService::put` (`kv`) checks the request (`validate`), the quotas of its key (`quotas`), and the
+//!    memory of the key index (`index_memory`).
 //! 3. `Context::propose` (`context`) encodes it as a command for the log (`request`) and gives it to
 //!    `runtime::handle::Handle`, which queues it for the owner thread by its `cost`, and waits.
 //! 4. The owner thread commits and applies the command, and sends the outcome back through the handle.
@@ -36,6 +37,7 @@ mod cost;
 mod cut_off;
 pub(crate) mod errors;
 pub(crate) mod health;
+mod index_memory;
 pub(crate) mod insight;
 mod judged;
 pub(crate) mod kv;

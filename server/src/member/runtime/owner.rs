@@ -309,6 +309,7 @@ impl<B: BackgroundWork> Owner<B> {
         self.replica.pause_leases(self.handle.takes_no_renewals());
         self.replica.handle(Event::Tick { elapsed_ms }, &mut self.effects)?;
         self.replica.tick_room(self.handle.tick_room(elapsed_ms));
+        room_report::tick_index_memory(&mut self.replica, &self.handle, elapsed_ms);
         self.replica.tick_kept_log(self.handle.space_left(), &mut self.effects);
         quota_report::measure(&mut self.replica, &self.handle);
         self.replica.tick_divergence()?;

@@ -112,6 +112,19 @@ pub(crate) struct RowSize {
 }
 
 impl RowSize {
+    /// # Panics
+    /// If no row of the index can have this key.
+    pub(crate) fn new(key: RowKey, stored_bytes: u32) -> Self {
+        let Revision { main, sub } = key.revision();
+        let sub = u32::try_from(sub).expect("the index holds a sub revision in 32 bits");
+        Self { main, sub, bytes_and_kind: stored_bytes << 1 | u32::from(key.is_tombstone()) }
+    }
+
+    /// Returns the same number as [`Row::cost_bytes`](crate::logic::mvcc::Row::cost_bytes).
+    pub(crate) fn cost_bytes(self) -> u64 {
+        self.key().cost_bytes(self.stored_bytes())
+    }
+
     pub(crate) fn key(self) -> RowKey {
         RowKey::new(Revision::new(self.main, self.sub.into()), self.bytes_and_kind & 1 == 1)
     }
@@ -277,6 +290,14 @@ impl Entry {
             }
             KeyHistory::Any { newest, .. } => newest.version != 0,
             KeyHistory::Deleted { .. } => false,
+        }
+    }
+
+    /// Returns the number of rows before the newest that do not fit into the entry itself.
+    pub(super) fn boxed_rows(&self) -> usize {
+        match &self.rows {
+            KeyHistory::Any { extra: Some(extra), .. } => extra.older.len(),
+            KeyHistory::Any { extra: None, .. } | KeyHistory::Deleted { .. } => 0,
         }
     }
 

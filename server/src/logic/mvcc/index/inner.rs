@@ -3,6 +3,7 @@
 use std::ops::{Bound, ControlFlow};
 
 use super::entry::{Entry, RowMeta};
+use super::footprint::Footprint;
 use super::leaf::Retain;
 use super::search::{FANOUT, KeySearch};
 use super::tree::{Node, PushError, Target};
@@ -41,6 +42,9 @@ pub(super) struct Inserted {
     pub(super) live_change: i64,
     /// The cost of the put that was the newest row of its key before, or 0.
     pub(super) hidden_bytes: u64,
+    /// The footprint of the key before the insertion, and after it.
+    pub(super) old_footprint: Footprint,
+    pub(super) new_footprint: Footprint,
     /// The right part of the subtree, if it has split.
     pub(super) split: Option<Child>,
 }

@@ -18,6 +18,10 @@ impl LastRows {
         }
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(crate) fn forget_before(&mut self, main: i64) {
         self.0 = self.0.split_off(&main);
     }

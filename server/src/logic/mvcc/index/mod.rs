@@ -19,10 +19,11 @@
 //!
 //! In reading order: [`entry`] has one key with its rows, [`older_rows`] the rows before its newest. [`tree`]
 //! orders the keys, in nodes of type [`inner`] and [`leaf`], which [`search`] searches. [`codec`] encodes
-//! index files. [`usage`] adds up the bytes of rows.
+//! index files. [`usage`] adds up the bytes of rows, and [`footprint`] their memory.
 
 mod codec;
 mod entry;
+mod footprint;
 mod inner;
 mod last_rows;
 mod leaf;
@@ -42,6 +43,7 @@ use bytes::Bytes;
 pub use self::codec::IndexChunkError;
 pub(crate) use self::entry::RowSize;
 use self::entry::{Compacted, Entry, RowMeta};
+pub(crate) use self::footprint::Footprint;
 use self::last_rows::LastRows;
 use self::leaf::Retain;
 use self::tree::{PushError, Target, Tree};
@@ -194,6 +196,15 @@ impl Index {
     /// Returns the part of [`Index::rows_bytes`] in tombstones.
     pub(crate) fn tombstone_bytes(&self) -> u64 {
         self.bytes.tombstones
+    }
+
+    /// Returns the number of old versions and tombstones.
+    pub(crate) fn history_rows(&self) -> u64 {
+        self.bytes.rows - self.live()
+    }
+
+    pub(crate) fn footprint(&self) -> Footprint {
+        self.tree.footprint() + Footprint::of_last_rows(self.last_rows.len())
     }
 
     /// Calls `visit` for the keys of `range` that are visible at `at`, in order, until it returns `false`.

@@ -15,7 +15,7 @@ use super::entry::RowMeta;
 
 /// The rows of a chunk: moving them takes some microseconds. Unit tests have few, so that short histories
 /// have several chunks.
-const CHUNK_ROWS: usize = if cfg!(test) { 4 } else { 1024 };
+pub(super) const CHUNK_ROWS: usize = if cfg!(test) { 4 } else { 1024 };
 
 /// Rows, ascending.
 #[derive(Clone, Debug)]

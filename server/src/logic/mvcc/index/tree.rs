@@ -17,6 +17,7 @@
 use std::ops::{Bound, ControlFlow};
 
 use super::entry::{Entry, NotNewer, RowMeta};
+use super::footprint::Footprint;
 use super::inner::{Child, Inner, Inserted};
 use super::leaf::{Leaf, Retain};
 use super::search::shared_len;
@@ -25,6 +26,8 @@ use super::search::shared_len;
 pub(super) struct Tree {
     root: Node,
     live: u64,
+    /// The sum over all entries.
+    footprint: Footprint,
 }
 
 /// The reason why a row was not added.
@@ -51,12 +54,16 @@ pub(super) enum Node {
 
 impl Tree {
     pub(super) fn new() -> Self {
-        Self { root: Node::empty(), live: 0 }
+        Self { root: Node::empty(), live: 0, footprint: Footprint::default() }
     }
 
     /// Returns the number of live keys.
     pub(super) fn live(&self) -> u64 {
         self.live
+    }
+
+    pub(super) fn footprint(&self) -> Footprint {
+        self.footprint
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&Entry> {
@@ -136,7 +143,15 @@ impl Tree {
         since_main: i64,
         visit: &mut dyn FnMut(&mut Entry) -> Retain,
     ) -> bool {
-        let stopped = self.root.retain(start, since_main, visit);
+        let footprint = &mut self.footprint;
+        let stopped = self.root.retain(start, since_main, &mut |entry| {
+            *footprint = *footprint - Footprint::of_entry(entry);
+            let retain = visit(entry);
+            if retain != Retain::Remove {
+                *footprint = *footprint + Footprint::of_entry(entry);
+            }
+            retain
+        });
         while let Node::Inner(inner) = &mut self.root
             && let Some(only) = inner.take_only_child()
         {
@@ -152,6 +167,7 @@ impl Tree {
     fn update_root(&mut self, inserted: Inserted) {
         let live = self.live.checked_add_signed(inserted.live_change);
         self.live = live.expect("a live key was counted");
+        self.footprint = self.footprint + inserted.new_footprint - inserted.old_footprint;
         let Some(right) = inserted.split else { return };
         let left = std::mem::replace(&mut self.root, Node::empty());
         let left = Child::new(Box::default(), self.live - right.live, left);
@@ -261,9 +277,11 @@ fn push_to_leaf(
                 return Err(PushError::NotLive);
             }
             let hidden_bytes = if was_live { entry.latest().cost_bytes() } else { 0 };
+            let old_footprint = Footprint::of_entry(entry);
             entry.push(row).map_err(|NotNewer| PushError::NotNewer)?;
             let live_change = i64::from(entry.is_live()) - i64::from(was_live);
-            Ok(Inserted { live_change, hidden_bytes, split: None })
+            let new_footprint = Footprint::of_entry(entry);
+            Ok(Inserted { live_change, hidden_bytes, old_footprint, new_footprint, split: None })
         }
         Err(_) if target == Target::Live => Err(PushError::NotLive),
         Err(at) => Ok(insert_into_leaf(leaf, at, Entry::new(key, row))),
@@ -272,11 +290,18 @@ fn push_to_leaf(
 
 fn insert_into_leaf(leaf: &mut Leaf, at: usize, entry: Entry) -> Inserted {
     let live_change = i64::from(entry.is_live());
+    let new_footprint = Footprint::of_entry(&entry);
     let split = leaf.insert(at, entry).map(|right| {
         let low = separator(leaf, &right);
         Child::new(low, right.live(), Node::Leaf(Box::new(right)))
     });
-    Inserted { live_change, hidden_bytes: 0, split }
+    Inserted {
+        live_change,
+        hidden_bytes: 0,
+        old_footprint: Footprint::default(),
+        new_footprint,
+        split,
+    }
 }
 
 /// Returns the shortest lower bound of `right`: above all keys of `left`, and at most the first key of
@@ -293,6 +318,12 @@ impl Tree {
     pub(super) fn check(&self) -> usize {
         let (live, entries, _) = self.root.check(None, None);
         assert_eq!(self.live, live);
+        let mut footprint = Footprint::default();
+        self.visit(Bound::Unbounded, 0, &mut |leaf| {
+            footprint = leaf.iter().map(Footprint::of_entry).fold(footprint, std::ops::Add::add);
+            ControlFlow::Continue(())
+        });
+        assert_eq!(self.footprint, footprint);
         entries
     }
 

@@ -27,11 +27,14 @@ pub(super) struct RowBytes {
     /// The newest rows of live keys.
     pub(super) live: u64,
     pub(super) tombstones: u64,
+    /// The number of all rows.
+    pub(super) rows: u64,
 }
 
 impl RowBytes {
     /// Adds the newest row of a key, whose live row had `hidden_bytes` before.
     pub(super) fn add(&mut self, row: &RowMeta, hidden_bytes: u64) {
+        self.rows += 1;
         self.all += row.cost_bytes();
         self.live -= hidden_bytes;
         if row.is_tombstone() {
@@ -42,6 +45,7 @@ impl RowBytes {
     }
 
     pub(super) fn remove_history(&mut self, row: &RowMeta) {
+        self.rows -= 1;
         self.all -= row.cost_bytes();
         if row.is_tombstone() {
             self.tombstones -= row.cost_bytes();

@@ -48,6 +48,11 @@ impl View {
         self.read().index().latest(key).map_or(0, |version| version.stored_bytes.into())
     }
 
+    /// Returns the lease of a live key, which is 0 if it has none.
+    pub(crate) fn lease_of(&self, key: &[u8]) -> Option<i64> {
+        self.read().index().latest(key).map(|version| version.lease)
+    }
+
     /// Returns the number of keys that a range has now.
     pub(crate) fn count(&self, keys: &KeyRange) -> u64 {
         self.read().index().count(keys)

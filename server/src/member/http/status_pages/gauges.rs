@@ -33,6 +33,7 @@ pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
     }
     refresh_disks(metrics, handle, member_id);
     refresh_integrity(metrics, handle);
+    refresh_index_memory(metrics, handle);
     let (lease, counts) = (&metrics.lease, &status.leases);
     raise(&lease.granted, counts.granted.load(Relaxed));
     raise(&lease.revoked, counts.revoked.load(Relaxed));
@@ -78,6 +79,15 @@ pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
         mvcc.current_revision.set(handle.view().current_revision());
         mvcc.compact_revision.set(handle.view().compact_revision());
     }
+}
+
+fn refresh_index_memory(metrics: &Metrics, handle: &Handle) {
+    let memory = handle.index_memory();
+    let metrics = &metrics.index_memory;
+    metrics.bytes.set(gauge(memory.footprint.bytes));
+    metrics.live_bytes.set(gauge(memory.footprint.live_bytes));
+    metrics.capacity_bytes.set(gauge(memory.capacity.0));
+    raise(&metrics.refused_writes, memory.refused_writes);
 }
 
 fn refresh_integrity(metrics: &Metrics, handle: &Handle) {

@@ -15,6 +15,7 @@
 //! | any | `net::scheduler` | its connection's share of a client thread | a turn of each other connection |
 //! | any | its socket (`net::client_stream`) | its client to read, or the earlier writes of its connection | until those writes end |
 //! | a write under a quota | `api::quotas` | the quota's rate, or the outcome of writes near its limit | its deadline |
+//! | a write near the memory limit | `index_memory`, without any turn | the writes in flight, or a compaction | 30 s |
 //! | a write | `net::presence` | its connection to read a cancellation that may follow the write | 8 MiB of reading. After a half-close, a round trip |
 //! | a write | this module | its turn in the window | its deadline. Without any debt (`fair`), one write of each other connection |
 //! | a write that does not fit the quota | `space`, without any turn | an early compaction | its deadline |
@@ -38,6 +39,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::index_memory::SharedIndexMemory;
 use super::space::{SharedRoom, Shortage, Space};
 use super::window::Window;
 use super::{Committed, Handle, Observer, OpenCall, RequestError};
@@ -92,6 +94,7 @@ pub(super) struct Admission {
     /// The newest compaction for which a write has waited, because the write did not fit the quota.
     pub(super) awaited_compaction: AtomicI64,
     pub(super) room: Arc<SharedRoom>,
+    pub(super) index_memory: Arc<SharedIndexMemory>,
 }
 
 /// A command that may enter Raft.
@@ -139,6 +142,7 @@ impl Default for Admission {
             pace: Mutex::new(pace),
             awaited_compaction: AtomicI64::new(i64::MIN),
             room: Arc::default(),
+            index_memory: Arc::default(),
         }
     }
 }
