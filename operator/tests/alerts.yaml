@@ -159,6 +159,42 @@ tests:
               runbook: docs/monitoring.md#quoratehistoryshortened
       - {alertname: QuorateHistoryShortened, eval_time: 25m, exp_alerts: []}
 
+  - name: the key index fires by its live data, and by history that nobody compacts
+    interval: 1m
+    input_series:
+      - {series: 'quorate_index_memory_live_bytes{namespace="shop",cluster="keys"}', values: 76x20 10x20}
+      - {series: 'quorate_index_memory_bytes{namespace="shop",cluster="keys"}', values: 80x20 10x20}
+      - {series: 'quorate_index_memory_capacity_bytes{namespace="shop",cluster="keys"}', values: 100x40}
+      - {series: 'quorate_compact_when_full{namespace="shop",cluster="keys"}', values: 1x40}
+      - {series: 'quorate_ready{namespace="shop",cluster="keys"}', values: 1x40}
+      - {series: 'quorate_index_memory_live_bytes{namespace="shop",cluster="compacted"}', values: 75x40}
+      - {series: 'quorate_index_memory_bytes{namespace="shop",cluster="compacted"}', values: 92x40}
+      - {series: 'quorate_index_memory_capacity_bytes{namespace="shop",cluster="compacted"}', values: 100x40}
+      - {series: 'quorate_compact_when_full{namespace="shop",cluster="compacted"}', values: 1x40}
+      - {series: 'quorate_ready{namespace="shop",cluster="compacted"}', values: 1x40}
+      - {series: 'quorate_index_memory_live_bytes{namespace="shop",cluster="kept"}', values: 5x40}
+      - {series: 'quorate_index_memory_bytes{namespace="shop",cluster="kept"}', values: 76x20 5x20}
+      - {series: 'quorate_index_memory_capacity_bytes{namespace="shop",cluster="kept"}', values: 100x40}
+      - {series: 'quorate_compact_when_full{namespace="shop",cluster="kept"}', values: 0x40}
+      - {series: 'quorate_ready{namespace="shop",cluster="kept"}', values: 1x40}
+      - {series: 'quorate_index_memory_live_bytes{namespace="shop",cluster="uncompacted"}', values: 5x40}
+      - {series: 'quorate_index_memory_bytes{namespace="shop",cluster="uncompacted"}', values: 95x20 5x20}
+      - {series: 'quorate_index_memory_capacity_bytes{namespace="shop",cluster="uncompacted"}', values: 100x40}
+      - {series: 'quorate_compact_when_full{namespace="shop",cluster="uncompacted"}', values: 1x40}
+      - {series: 'quorate_ready{namespace="shop",cluster="uncompacted"}', values: 1x40}
+      - {series: 'quorate_index_memory_live_bytes{namespace="shop",cluster="roomy"}', values: 5x40}
+      - {series: 'quorate_index_memory_bytes{namespace="shop",cluster="roomy"}', values: 75x40}
+      - {series: 'quorate_index_memory_capacity_bytes{namespace="shop",cluster="roomy"}', values: 100x40}
+      - {series: 'quorate_compact_when_full{namespace="shop",cluster="roomy"}', values: 0x40}
+      - {series: 'quorate_ready{namespace="shop",cluster="roomy"}', values: 1x40}
+    promql_expr_test:
+      - expr: count by (cluster) (ALERTS{alertstate="firing",alertname="QuorateMemoryAlmostUsed"})
+        eval_time: 10m
+        exp_samples: [{labels: '{cluster="keys"}', value: 1}, {labels: '{cluster="kept"}', value: 1}, {labels: '{cluster="uncompacted"}', value: 1}]
+      - {expr: 'ALERTS{alertname="QuorateMemoryAlmostUsed"}', eval_time: 25m, exp_samples: []}
+    alert_rule_test:
+      - {alertname: QuorateMemoryAlmostUsed, eval_time: 4m, exp_alerts: []}
+
   - name: free space below twice the reserve fires
     interval: 1m
     input_series:

@@ -142,6 +142,35 @@ tests:
         eval_time: 46m
         exp_samples: [{labels: '{cluster="off"}', value: 1}]
 
+  - name: the key index fires by its live data, and by history that nobody compacts
+    interval: 1m
+    input_series:
+      - {series: 'quorate_index_memory_live_bytes{quorate_role="member",cluster="keys"}', values: 76x20 10x20}
+      - {series: 'quorate_index_memory_bytes{quorate_role="member",cluster="keys"}', values: 80x20 10x20}
+      - {series: 'quorate_index_memory_capacity_bytes{quorate_role="member",cluster="keys"}', values: 100x40}
+      - {series: 'quorate_compact_when_full{quorate_role="member",cluster="keys"}', values: 1x40}
+      - {series: 'quorate_index_memory_live_bytes{quorate_role="member",cluster="compacted"}', values: 75x40}
+      - {series: 'quorate_index_memory_bytes{quorate_role="member",cluster="compacted"}', values: 92x40}
+      - {series: 'quorate_index_memory_capacity_bytes{quorate_role="member",cluster="compacted"}', values: 100x40}
+      - {series: 'quorate_compact_when_full{quorate_role="member",cluster="compacted"}', values: 1x40}
+      - {series: 'quorate_index_memory_live_bytes{quorate_role="member",cluster="kept"}', values: 5x40}
+      - {series: 'quorate_index_memory_bytes{quorate_role="member",cluster="kept"}', values: 76x20 5x20}
+      - {series: 'quorate_index_memory_capacity_bytes{quorate_role="member",cluster="kept"}', values: 100x40}
+      - {series: 'quorate_compact_when_full{quorate_role="member",cluster="kept"}', values: 0x40}
+      - {series: 'quorate_index_memory_live_bytes{quorate_role="member",cluster="uncompacted"}', values: 5x40}
+      - {series: 'quorate_index_memory_bytes{quorate_role="member",cluster="uncompacted"}', values: 95x20 5x20}
+      - {series: 'quorate_index_memory_capacity_bytes{quorate_role="member",cluster="uncompacted"}', values: 100x40}
+      - {series: 'quorate_compact_when_full{quorate_role="member",cluster="uncompacted"}', values: 1x40}
+      - {series: 'quorate_index_memory_live_bytes{quorate_role="member",cluster="roomy"}', values: 5x40}
+      - {series: 'quorate_index_memory_bytes{quorate_role="member",cluster="roomy"}', values: 75x40}
+      - {series: 'quorate_index_memory_capacity_bytes{quorate_role="member",cluster="roomy"}', values: 100x40}
+      - {series: 'quorate_compact_when_full{quorate_role="member",cluster="roomy"}', values: 0x40}
+    promql_expr_test:
+      - expr: count by (cluster) (ALERTS{alertstate="firing",alertname="QuorateMemoryAlmostUsed"})
+        eval_time: 10m
+        exp_samples: [{labels: '{cluster="keys"}', value: 1}, {labels: '{cluster="kept"}', value: 1}, {labels: '{cluster="uncompacted"}', value: 1}]
+      - {expr: 'ALERTS{alertname="QuorateMemoryAlmostUsed"}', eval_time: 25m, exp_samples: []}
+
   - name: each limit of a prefix fires from 80 % on
     interval: 1m
     input_series:

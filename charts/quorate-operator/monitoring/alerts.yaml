@@ -55,6 +55,21 @@ groups:
           summary: Cluster {{ $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} has compacted its history early, because its store was almost full.
           action: Run `quorate ctl top --sort written`. Stop the client that writes too much, or raise `storage.size`, and `config.quotaBytes` if it is set.
           runbook: docs/monitoring.md#quoratehistoryshortened
+      # New keys are refused when live data takes 90 % of the capacity. History counts in full unless the member compacts
+      # early, which keeps the whole index below 95 %. So a higher share shows that no such compaction takes place.
+      - alert: QuorateMemoryAlmostUsed
+        expr: >-
+          max by (namespace, cluster, quoratecluster) ((
+          quorate_index_memory_bytes / quorate_index_memory_capacity_bytes > 0.94
+          or ((quorate_index_memory_live_bytes and quorate_compact_when_full == 1)
+          or quorate_index_memory_bytes) / quorate_index_memory_capacity_bytes > 0.75
+          ) and quorate_ready)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The keys of cluster {{ $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} need {{ $value | humanizePercentage }} of the memory that a member has for them.
+          action: Raise `resources.limits.memory`, or delete keys and compact the history. New keys are refused from 90 % on.
+          runbook: docs/monitoring.md#quoratememoryalmostused
       - alert: QuoratePrefixQuotaAlmostUsed
         expr: >-
           max by (namespace, cluster, quoratecluster, prefix, limit) (
