@@ -7,8 +7,8 @@ use quorate_proto::quoratepb::{self as pb, PingReply, PingRequest};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use crate::logic::replica::QuotaReport;
-use crate::member::runtime::handle::Handle;
+use crate::logic::replica::{IndexCapacity, QuotaReport};
+use crate::member::runtime::handle::{Handle, MemoryReport};
 
 /// Pings a peer, and passes the reports in its reply to this member.
 pub(super) async fn ping(
@@ -21,12 +21,20 @@ pub(super) async fn ping(
     if let Some(quota) = reply.get_ref().quota {
         take_quota(peer_id, Some(quota), handle);
     }
+    let PingReply { index_capacity_bytes, lacks_index_memory: lacks_room, .. } = *reply.get_ref();
+    let capacity = IndexCapacity(index_capacity_bytes);
+    handle.receive_memory_report(peer_id, MemoryReport { capacity, lacks_room });
     Ok(reply)
 }
 
 /// Returns the reports of this member.
 pub(super) fn ping_reply(handle: &Handle) -> PingReply {
-    PingReply { quota: Some(own_quota(handle)), ..PingReply::default() }
+    let MemoryReport { capacity, lacks_room } = handle.memory_report();
+    PingReply {
+        quota: Some(own_quota(handle)),
+        index_capacity_bytes: capacity.0,
+        lacks_index_memory: lacks_room,
+    }
 }
 
 /// Returns this member's report on its quota.
