@@ -54,6 +54,8 @@ pub(super) struct IndexCompactor {
     lost_tick: u64,
     /// The compact revision at the last tick.
     known_compaction: Option<i64>,
+    /// The least bytes of the index since a compaction began to wait for its readers.
+    held_bytes_min: Option<u64>,
     /// This module has told the flusher that writes depend on it.
     is_hurrying: bool,
     /// The applied index at which writes began to wait for a state transfer.
@@ -144,6 +146,7 @@ impl Replica {
         let IndexFill { footprint, may_compact, is_compacting, .. } = self.index_fill();
         let capacity = pressure.capacities.for_writes;
         let compact_revision = self.view.compact_revision();
+        let index_bytes = self.view.read().index().footprint().bytes;
         let compactor = &mut self.no_space.index_compactor;
         compactor.pressure = Some(pressure);
 
@@ -160,13 +163,16 @@ impl Replica {
         if std::mem::replace(&mut compactor.is_hurrying, is_hurrying) || is_hurrying {
             self.view.set_needs_space(is_hurrying);
         }
+        let is_held = is_compacting && !self.view.compaction_runnable();
+        let held_bytes_min = compactor.held_bytes_min.unwrap_or(u64::MAX).min(index_bytes);
+        compactor.held_bytes_min = is_held.then_some(held_bytes_min);
         let is_awaited = is_hurrying && pressure.is_awaited;
         if is_awaited {
             self.view.make_compaction_urgent();
             self.view.shorten_watchers_delay();
         }
         self.limit_transfers_for_memory(is_awaited);
-        if is_hurrying && capacity.is_overrun(footprint) {
+        if is_held && capacity.is_overrun(footprint, index_bytes - held_bytes_min) {
             // The other members have compacted and take a flood, which would kill this member.
             self.view.expire_clients();
             self.view.expire_transfers();

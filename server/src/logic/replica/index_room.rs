@@ -48,7 +48,8 @@ pub(crate) struct Capacities {
     /// Neither this member nor a quorum of the voters has less. So a member with a large limit admits no writes that would
     /// kill a majority with a small one.
     pub(crate) for_writes: IndexCapacity,
-    /// A majority of the voters has no more. So one member with a mistyped limit cannot erase the history of all.
+    /// The smallest capacity of a voter, unless it is less than half of what a majority has at most. So a somewhat smaller
+    /// member gets its compactions, but one member with a mistyped limit cannot erase the history of all.
     pub(crate) for_compactions: IndexCapacity,
 }
 
@@ -83,10 +84,10 @@ impl IndexCapacity {
         write.bytes == 0 || after.history_bytes() + flying_bytes <= self.history_bytes_max(index)
     }
 
-    /// Returns whether the index has more history than writes under this capacity can have produced.
-    pub(super) fn is_overrun(self, index: Footprint) -> bool {
-        index.history_bytes().saturating_sub(self.history_bytes_max(index))
-            > self.share(OVERRUN_PERCENT)
+    /// Returns whether writes have taken the index far beyond this capacity, and have added `grown_bytes` on the way.
+    pub(super) fn is_overrun(self, index: Footprint, grown_bytes: u64) -> bool {
+        let excess_bytes = index.history_bytes().saturating_sub(self.history_bytes_max(index));
+        excess_bytes.min(grown_bytes) > self.share(OVERRUN_PERCENT)
     }
 
     /// Returns whether the index would take a `write` if it had no history.
@@ -125,9 +126,11 @@ impl Capacities {
         voters.sort_unstable();
         let quorum = voters.len() / 2 + 1;
         let at = |position: usize| voters.get(position).copied().unwrap_or(IndexCapacity::UNKNOWN);
+        let majority = at(quorum - 1);
+        let plausible = voters.iter().copied().find(|voter| voter.0 >= majority.0 / 2);
         Self {
             for_writes: own.min(at(voters.len().saturating_sub(quorum))),
-            for_compactions: at(quorum - 1),
+            for_compactions: plausible.unwrap_or(majority),
         }
     }
 }
@@ -179,6 +182,16 @@ mod tests {
     }
 
     #[test]
+    fn index_above_its_capacity_is_overrun_only_if_it_grows() {
+        let is_overrun =
+            |history_mb, grown_mb| CAPACITY.is_overrun(index(90, history_mb), grown_mb * MB);
+        assert_eq!(
+            [is_overrun(40, 0), is_overrun(40, 11), is_overrun(20, 20)],
+            [false, true, false]
+        );
+    }
+
+    #[test]
     fn minority_with_a_small_limit_neither_stops_the_others_nor_erases_history() {
         const UNKNOWN: u64 = u64::MAX;
         for (own, voters, expected) in [
@@ -186,6 +199,7 @@ mod tests {
             (1, &[1, 8, 8], (1, 8)),
             (8, &[1, 8, 8], (8, 8)),
             (8, &[1, 8, 1], (1, 1)),
+            (8, &[7, 8, 8], (8, 7)),
             // Both members are needed for a quorum, but neither is a majority.
             (8, &[1, 8], (1, 8)),
             (1, &[1, UNKNOWN, UNKNOWN], (1, UNKNOWN)),

@@ -127,19 +127,23 @@ impl Context {
         // Apply will not see an emptied branch, and a stranger's write must not ask for a compaction.
         self.authorize_lasting(caller, may_write).await?;
 
-        // A lagging member first applies the keys, deletions and compactions that the cluster has committed.
-        let mut writes = branches(handle.view());
-        if !handle.index_has_room(writes[0].max(writes[1])) {
-            self.linearize_in_turn(caller).await?;
-            writes = branches(handle.view());
-        }
-
-        // Each round refuses at least one branch, and a write that adds nothing always fits.
+        // Each round after the catch-up refuses one branch, and a write that adds nothing always fits.
         let _stage = stages::during(Stage::Compaction);
+        let mut writes = branches(handle.view());
         let mut refused = [None; 2];
+        let mut has_caught_up = false;
         loop {
-            if let Some(reservation) = handle.await_index_memory(writes[0].max(writes[1])).await? {
+            let write = writes[0].max(writes[1]);
+            let may_wait = has_caught_up || handle.index_has_room(write);
+            if may_wait && let Some(reservation) = handle.await_index_memory(write).await? {
                 return Ok(IndexClearance { _reservation: Some(reservation), refused });
+            }
+            // A lagging member first applies the keys, deletions and compactions that the cluster has committed. Besides,
+            // a transaction without operations compares the keys of this member, without asking the leader.
+            if !std::mem::replace(&mut has_caught_up, true) {
+                self.linearize_in_turn(caller).await?;
+                writes = branches(handle.view());
+                continue;
             }
             let is_success_refused = writes[1].bytes == 0 || !handle.index_has_room(writes[0]);
             let branch = usize::from(!is_success_refused);
@@ -349,6 +353,10 @@ mod tests {
     fn large_member_refuses_for_a_small_majority_but_not_for_a_small_minority() {
         let context = member();
         context.handle().publish_index_fill(fill(50, 0));
+        // These members run release 0.8.
+        report(&context, 2, 0);
+        report(&context, 3, 0);
+        assert_eq!(refusal(&context, request("new")), None);
         report(&context, 2, 50);
         assert_eq!(refusal(&context, request("new")), None);
         report(&context, 3, 50);

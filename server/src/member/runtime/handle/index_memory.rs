@@ -18,7 +18,7 @@ use super::{Handle, RequestError};
 use crate::logic::mvcc::Footprint;
 use crate::logic::replica::{Capacities, IndexCapacity, IndexFill, IndexPressure};
 
-/// A member lacks room for this long after it has held back a write. Its peers hear of that within this time.
+/// A member lacks room for this long after it has last held back a write, and its peers for this long after its report.
 const SHORTAGE_MS: u64 = 3_000;
 /// Writes wait this long for a leader to begin a compaction that is due. The leader may lack the setting.
 const UNANSWERED_MS_MAX: u64 = 7_000;
@@ -278,7 +278,11 @@ impl Handle {
         MemoryReport { capacity: state.own, lacks_room: state.lacks_room() }
     }
 
+    /// Takes the report of a peer. A peer that is starting, or runs release 0.8, reports a capacity of 0.
     pub(crate) fn receive_memory_report(&self, peer_id: u64, report: MemoryReport) {
+        if report.capacity.0 == 0 {
+            return;
+        }
         let mut state = self.shared.admission.index_memory.state.lock();
         state.peers.insert(peer_id, report.capacity);
         if report.lacks_room {
