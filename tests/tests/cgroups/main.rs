@@ -1,5 +1,6 @@
 //! Members under a real memory limit. The tests need root, and a `TMPDIR` on a disk.
 
+mod index;
 mod sockets;
 
 use std::ops::Range;

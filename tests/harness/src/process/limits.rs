@@ -77,7 +77,7 @@ impl MemoryLimit {
 
     /// Returns a wrapper that enters a new cgroup without swap, and then replaces itself with the server.
     pub fn wrapper(&self) -> Vec<String> {
-        let limit = if self.is_v2 { "memory.max" } else { "memory.limit_in_bytes" };
+        let limit = self.limit_file();
         let swap = if self.is_v2 { "memory.swap.max" } else { "memory.swappiness" };
         let bytes = self.bytes;
         let script = format!(
@@ -86,6 +86,15 @@ impl MemoryLimit {
             echo $$ > "$group/cgroup.procs"; exec "$@""#
         );
         vec!["sh".to_owned(), "-c".to_owned(), script, self.directory.display().to_string()]
+    }
+
+    /// Changes the limit of one process while it runs.
+    pub fn change(&self, pid: u32, bytes: u64) -> anyhow::Result<()> {
+        write(&self.directory.join(pid.to_string()), self.limit_file(), &bytes.to_string())
+    }
+
+    fn limit_file(&self) -> &'static str {
+        if self.is_v2 { "memory.max" } else { "memory.limit_in_bytes" }
     }
 
     /// Returns whether the kernel has killed this process for exceeding the limit.
