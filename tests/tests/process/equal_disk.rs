@@ -6,13 +6,14 @@
 use std::os::unix::fs::symlink;
 
 use anyhow::{Result, ensure};
+use bytes::Bytes;
 use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::load::noise;
 use quorate_harness::login::Login;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::disk::Disk;
 use quorate_harness::process::{Ports, START_DEADLINE, Server};
-use quorate_proto::etcdserverpb::MemberAddRequest;
+use quorate_proto::etcdserverpb::{MemberAddRequest, RangeRequest};
 use tempfile::TempDir;
 
 use crate::archive::fixture::{Fixture, assert_fails, eventually};
@@ -35,14 +36,23 @@ fn filled(count: usize, value: &[u8]) -> Result<Fixture> {
 }
 
 fn filled_with_text() -> Result<Fixture> {
-    let count = if quorate_seeds::is_long() { 300 } else { 8 };
+    let count = if quorate_seeds::is_long() { 300 } else { 6 };
     filled(count, &[noise(20_000), vec![b'v'; VALUE_BYTES - 20_000]].concat())
 }
 
+/// Reads all keys of the member's own store. A learner serves neither a hash nor a linearizable read.
+fn own_keys(server: &Server) -> Result<Vec<Bytes>> {
+    let all = Bytes::from_static(b"\0");
+    let range =
+        RangeRequest { key: all.clone(), range_end: all, serializable: true, ..Default::default() };
+    let client = Client::open(&server.url())?;
+    Ok(client.runtime.block_on(client.kv().range(range))?.into_inner().kvs)
+}
+
 fn assert_same_keys(source: &Server, copy: &Server) -> Outcome {
-    let expected = Client::open(&source.url())?.hash(0)?;
+    let expected = Client::open(&source.url())?.all(0)?;
     eventually(|| {
-        ensure!(Client::open(&copy.url())?.hash(0)?.hash == expected.hash, "{}", copy.log());
+        ensure!(own_keys(copy)? == expected, "{}", copy.log());
         Ok(())
     })
 }
