@@ -287,7 +287,7 @@ class StartScenarios:
             serves(name, "red")
 
     def move_and_clone(self: Any) -> None:
-        """The commands of the manual clone a cluster, and move it to another namespace."""
+        """The commands of the manual clone a cluster, and move it to another namespace. A return waits for a choice."""
         check(self.s3, "this scenario needs --s3")
         name, site = "mover", f"{NAMESPACE}-moved"
         values = values_of(self.target(name))
@@ -311,3 +311,13 @@ class StartScenarios:
             install(name, values, namespace=site)
             bootstrap = get("qc", name)["spec"]["bootstrap"]
             check(list(bootstrap) == ["fromNewest"], f"the next upgrade has left {bootstrap}")
+
+            newer = save(name, "blue")
+            uninstall(name, site)
+            with inside(NAMESPACE):
+                lose(name)
+                install(name, values)
+                message = waits(name)
+                check(all(f") of {place}/{name}" in message for place in (NAMESPACE, site)), "a backup lacks its namespace")
+                choose(message, newer)
+                serves(name, "blue")

@@ -69,7 +69,7 @@
 //! For an archive, `newest` runs twice. The listing of the target has no encryption key, and reads only names, links
 //! and notes. The restore then compares the data too, and can still refuse.
 //!
-//! ## The nine doubts
+//! ## The ten doubts
 //!
 //! These are the variants of `survey::Doubt`:
 //!
@@ -89,6 +89,8 @@
 //!   silent now, but a network partition or a paused archiver looks the same as a lost cluster.
 //! - `Namesake`: the owner has no backup, but a missing cluster of the same name in another namespace has. A person may
 //!   have applied the manifests of that cluster here, and expect its data.
+//! - `Moved`: such a missing cluster has begun from the owner's newest state, and the owner has not gone on since. So
+//!   the owner's backups may only have the data from before a move.
 
 pub(crate) mod archive;
 pub(crate) mod archiver;

@@ -107,17 +107,24 @@ impl<'a> Search<'a> {
         Err(Question { doubt, reason: reasons.join(": "), candidates })
     }
 
-    /// Permits an empty start, unless the owner may be a cluster that has moved here from another namespace.
-    pub(crate) fn check_namesakes(&self, living: &LivingNamesakes) -> Result<(), Question<'_>> {
-        let lost = self.survey.lost_namesakes(self.owner, living);
+    /// Permits a start from the owner's `newest` backup, or an empty start if it has none, unless the cluster may have
+    /// moved between namespaces.
+    pub(crate) fn check_namesakes<'s>(
+        &'s self,
+        newest: Option<&'s Backup>,
+        living: &LivingNamesakes,
+    ) -> Result<(), Question<'s>> {
+        let (doubt, lost) = match newest {
+            None => (Doubt::Namesake, self.survey.lost_namesakes(self.owner, living)),
+            Some(newest) => (Doubt::Moved, self.survey.lost_successors(self.owner, newest, living)),
+        };
         if lost.is_empty() {
             return Ok(());
         }
-        let doubt = Doubt::Namesake;
         let owners = Vec::from_iter(lost.iter().take(NAMESAKES_MAX).map(|namesake| namesake.owner));
         let reason = format!("{doubt}: {}", owners.join(", "));
-        let candidates = lost.into_iter().flat_map(|namesake| namesake.candidates).collect();
-        Err(Question { doubt, reason, candidates })
+        let of_namesakes = lost.into_iter().flat_map(|namesake| namesake.candidates);
+        Err(Question { doubt, reason, candidates: of_namesakes.chain(newest).collect() })
     }
 
     /// Returns the backup that a person has chosen by its ID.

@@ -252,15 +252,51 @@ fn old_bootstrap_warns_and_orders_nothing() -> Outcome {
     Ok(())
 }
 
+fn starts_as(it: &mut Fixture, owner: &str, living: &[&str]) {
+    let living = LivingNamesakes::new(owner, living.iter().map(|other| (*other).to_owned()));
+    it.variables.extend([(OWNER_VARIABLE, owner.to_owned()), (NAMESAKES_VARIABLE, living.0)]);
+}
+
+#[test]
+fn return_to_the_namespace_before_a_move_needs_a_choice() -> Outcome {
+    let mut it = owned()?;
+    it.put_saved("a", "t/1.db")?;
+    starts_as(&mut it, "store/demo", &[]);
+    it.replace(&["restore", "t/1.db"])?;
+    it.put_saved("b", "t/2.db")?;
+
+    starts_as(&mut it, "shop/demo", &[]);
+    let report = it.refused(&["resume", "t"], ") of store/demo, 1.db (revision 2, ")?;
+    assert!(report.message.is_some_and(|message| message.contains(") of shop/demo")));
+    assert_eq!(report.fault, Some(Fault::Doubt));
+    assert_eq!(report.candidates, ["2.db", "1.db"]);
+
+    // The doubt ends with the first backup after the choice.
+    it.replace(&["resume", "t", "--choose=2.db"])?;
+    it.put_saved("c", "t/3.db")?;
+    assert_eq!(it.replace(&["resume", "t"])?.source.as_deref(), Some("3.db"));
+    Ok(())
+}
+
+#[test]
+fn original_returns_by_itself_beside_later_backups_of_its_lost_clone() -> Outcome {
+    let mut it = owned()?;
+    it.put_saved("a", "t/1.db")?;
+    it.put_saved("b", "t/2.db")?;
+    starts_as(&mut it, "staging/demo", &[]);
+    it.replace(&["restore", "t/1.db"])?;
+    it.put_saved("c", "t/3.db")?;
+
+    starts_as(&mut it, "shop/demo", &[]);
+    assert_eq!(it.replace(&["resume", "t"])?.source.as_deref(), Some("2.db"));
+    Ok(())
+}
+
 #[test]
 fn backup_of_a_missing_namesake_needs_a_choice() -> Outcome {
     let mut it = owned()?;
     it.put_saved("a", "t/1.db")?;
     it.put_saved("b", "t/2.db")?;
-    let starts_as = |it: &mut Fixture, owner: &str, living: &[&str]| {
-        let living = LivingNamesakes::new(owner, living.iter().map(|other| (*other).to_owned()));
-        it.variables.extend([(OWNER_VARIABLE, owner.to_owned()), (NAMESAKES_VARIABLE, living.0)]);
-    };
     for (owner, living) in [("beside/demo", &["x/demo", "shop/demo"][..]), ("shop/other", &[])] {
         starts_as(&mut it, owner, living);
         assert_eq!(it.replace(&["resume", "t"])?.source, None, "{owner}");

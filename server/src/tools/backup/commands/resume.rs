@@ -19,6 +19,7 @@ use super::retry::{Created, RestoreAttempt};
 use super::snapshots::{archive_at, fetch, verify};
 use crate::logic::mvcc::Row;
 use crate::member::runtime::Setup;
+use crate::text::escaped;
 use crate::tools::backup::archive::{Archive, ArchiveError, Point, Target};
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::{Folder, Location};
@@ -49,10 +50,11 @@ pub(crate) struct Backups<'a> {
 impl Backups<'_> {
     /// Returns the backup with the newest state, or `None` for an empty start.
     fn choose<'s>(&self, search: &'s Search<'_>) -> Result<Option<&'s Backup>, Question<'s>> {
-        match (search.newest(self.were_seen_alive)?, self.living_namesakes) {
-            (None, Some(living)) => search.check_namesakes(living).map(|()| None),
-            (newest, _) => Ok(newest),
+        let newest = search.newest(self.were_seen_alive)?;
+        if let Some(living) = self.living_namesakes {
+            search.check_namesakes(newest, living)?;
         }
+        Ok(newest)
     }
 }
 
@@ -250,7 +252,12 @@ fn report_doubt<'a>(
     offer(&candidates, report);
     candidates.truncate(NAMED_MAX);
     if !candidates.is_empty() {
-        let named: Vec<String> = candidates.iter().copied().map(describe).collect();
+        let spans_namespaces = matches!(doubt, Doubt::Namesake | Doubt::Moved);
+        let name = |backup: &Backup| match backup.owner.as_ref().filter(|_| spans_namespaces) {
+            Some(owner) => format!("{} of {}", describe(backup), escaped(owner.as_bytes())),
+            None => describe(backup),
+        };
+        let named: Vec<String> = candidates.iter().copied().map(name).collect();
         reason = format!("{reason}; candidates: {}", named.join(", "));
     }
     (CommandError::Doubt { target: target.to_string(), reason }, candidates)

@@ -52,6 +52,11 @@ pub(crate) enum Doubt {
          looked up"
     )]
     Namesake,
+    #[error(
+        "this cluster may have moved: a cluster of its name in another namespace continues its newest backup, and is \
+         missing or cannot be looked up"
+    )]
+    Moved,
 }
 
 /// The evidence that manifests and the names in archives give for the backups of one cluster.
