@@ -190,6 +190,15 @@ fn null_removes_any_optional_value() {
     assert_eq!(kinds(&without_backups), ["QuorateCluster"]);
 }
 
+/// Argo CD renders like this. The refusal needs a live schedule, so the scenario `chart_returns` checks that.
+#[test]
+fn upgrade_without_backup_renders_without_kubernetes() {
+    let args = ["demo", CLUSTER, "--is-upgrade", "--api-versions=quorate.io/v1alpha1"];
+    for values in [json!({}), json!({"backup": null})] {
+        assert_eq!(kinds(&template(&args, &values).unwrap()), ["QuorateCluster"]);
+    }
+}
+
 #[test]
 fn unknown_tls_mode_is_refused() {
     let error = template(&["demo", CLUSTER], &json!({"tls": {"mode": "operator"}})).unwrap_err();

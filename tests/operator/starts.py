@@ -31,7 +31,7 @@ from kube import (
     until,
 )
 from plugin import quorate, show
-from security import ctl, manifest
+from security import ctl, manifest, refused
 from successors import NEVER, color_of, lose
 
 CHART = str(TOP / "charts" / "quorate")
@@ -157,6 +157,14 @@ class StartScenarios:
             ready(name)
             snapshot = save(name, "red")
             check(uids(name) == before, "the upgrade has restarted the member")
+
+            # Backups end only by a written value.
+            forgetful = json.dumps({key: value for key, value in json.loads(values).items() if key != "backup"})
+            refused("would delete the QuorateBackupSchedule", install, name, forgetful)
+            check("fromNewest" in get("qc", name)["spec"]["bootstrap"] and get("qbs", name), "the refusal has changed objects")
+            install(name, forgetful, "--set", "backup=null")
+            until(60, "the schedule is gone", lambda: not kubectl("get", "qbs", name, "--ignore-not-found"))
+            install(name, forgetful)
 
             uninstall(name)
             install(name, values)
