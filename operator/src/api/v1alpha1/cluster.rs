@@ -110,7 +110,7 @@ pub struct ClusterSpec {
     #[serde(default)]
     #[x_kube(validation = Rule::new("self == oldSelf || !has(self.fromBackup) || \
         has(self.fromBackup.archive) && has(oldSelf.fromBackup) && has(oldSelf.fromBackup.archive)")
-        .message("bootstrap applies to a new cluster only; to restore this cluster, run `kubectl quorate restore`; do not delete it, because that can delete its PVCs"))]
+        .message("bootstrap applies to a new cluster only; if the cluster reports RestoreFailed, follow its status; to restore a cluster that has data, run `kubectl quorate restore`, and do not delete that cluster, because that can delete its PVCs"))]
     #[x_kube(validation = Rule::new("!has(self.fromBackup) || !has(self.fromNewest)")
         .message("name at most one of fromBackup and fromNewest"))]
     pub(crate) bootstrap: Bootstrap,

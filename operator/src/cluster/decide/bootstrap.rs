@@ -296,7 +296,8 @@ impl Bootstrap {
         match self.setting {
             Setting::Absent => format!(
                 "{reason}; put it back; to start empty instead, and discard any data on the first PVC, run `kubectl \
-                 -n {namespace} delete qc/{name} pvc/data-{name}-0` and apply the cluster again"
+                 -n {namespace} delete qc/{name} pvc/data-{name}-0` and apply the cluster again, with Helm by \
+                 `helm upgrade`"
             ),
             _ if reason == OTHER_SOURCE => format!(
                 "{reason}; to fill it again, run `kubectl -n {namespace} delete pvc/data-{name}-0 job/{name}-restore`"

@@ -380,11 +380,19 @@ fn missing_backup(cluster: &Cluster, name: &str) -> String {
 fn restore_failed(cluster: &Cluster, reason: &str) -> String {
     let correction =
         cluster.restored_archive().map_or("", |_| "correct spec.bootstrap.fromBackup.archive, or ");
+    let mistake = doubled_suffix(cluster, reason).unwrap_or_default();
     let Cluster { name: cluster, namespace, .. } = cluster;
     format!(
-        "the backup was not restored: {reason}; to try again, {correction}run `kubectl -n {namespace} \
-         delete qc/{cluster} pvc/data-{cluster}-0`, and apply the cluster again"
+        "the backup was not restored: {mistake}{reason}; to try again, {correction}run `kubectl -n {namespace} \
+         delete qc/{cluster} pvc/data-{cluster}-0`, and apply the corrected cluster again, with Helm by `helm upgrade`"
     )
+}
+
+/// Names the likely mistake if a Job has failed on `NAME.db.db`. Such a file may exist, so the name is not refused.
+fn doubled_suffix(cluster: &Cluster, reason: &str) -> Option<String> {
+    let name = &cluster.spec.bootstrap.from_backup.as_ref()?.snapshot.as_ref()?.name;
+    let stem = name.strip_suffix(".db").filter(|_| reason.contains(&format!("{name}.db")))?;
+    Some(format!("snapshot.name is the file's name without .db, so you probably mean {stem}; "))
 }
 
 fn quorum_lost(cluster: &str, namespace: &str, id: Id) -> String {
@@ -458,6 +466,23 @@ mod tests {
     fn total_loss_advises_the_newest_state() {
         let message = Wait::AllDisksLost.message(&validate(&object(), Limits::default()));
         assert!(message.contains("`kubectl quorate restore demo --newest -n "), "{message}");
+    }
+
+    #[test]
+    fn failed_restore_names_a_doubled_suffix() {
+        for (name, reason, is_named) in [
+            ("a.db", "cannot download gs://b/a.db.db: 404", true),
+            ("a.db", "the Secret is missing", false),
+            ("a", "cannot download gs://b/a.db: 404", false),
+        ] {
+            let snapshot = serde_json::json!({"name": name, "target": {"gcs": {"bucket": "b"}}});
+            let source = serde_json::json!({"snapshot": snapshot});
+            let mut object = object();
+            object.spec.bootstrap.from_backup = serde_json::from_value(source).unwrap();
+            let message = restore_failed(&validate(&object, Limits::default()), reason);
+            assert_eq!(message.contains("you probably mean a;"), is_named, "{message}");
+            assert!(message.ends_with("`helm upgrade`"), "{message}");
+        }
     }
 
     #[test]
