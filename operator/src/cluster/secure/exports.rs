@@ -134,8 +134,8 @@ impl Exporter<'_> {
             }
             Some(Known::Present(_) | Known::Missing) => {
                 let problem = format!(
-                    "it does not exist, or does not name this user; create it without data, and run `kubectl -n {} \
-                     annotate secret {} {SECRET_FOR}={name}`",
+                    "it does not exist, or does not name this user; if it is missing, create it without data; in both \
+                     cases, run `kubectl -n {} annotate secret {} {SECRET_FOR}={name}`",
                     namespace_of(place),
                     place.name
                 );
