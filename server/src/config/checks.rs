@@ -78,9 +78,7 @@ fn read(settings: &Settings, mut notices: Vec<String>) -> Config {
         raft: raft(settings, features::is_on(&features, "LeaseCheckpoint")),
         listen,
         limits: limits(settings, &mut notices),
-        storage,
         auto_compaction,
-        backend_quota_file: backend_quota::file(settings),
         log: log(settings, &mut notices),
         traces: settings.keep(traces(settings)).flatten(),
         monitor: MonitorConfig {
@@ -94,6 +92,7 @@ fn read(settings: &Settings, mut notices: Vec<String>) -> Config {
             corruption: corruption_checks(settings, &features),
             features,
         },
+        storage,
         notices,
     }
 }
@@ -326,6 +325,7 @@ fn storage(settings: &Settings, auto_compaction: AutoCompaction) -> StorageConfi
     StorageConfig {
         wals_max: Some(settings.number("max-wals")).filter(|count| *count > 0),
         quota_bytes: backend_quota::of_flag(settings),
+        quota_file: backend_quota::file(settings),
         auto_disarm: auto_disarm(settings),
         compacts_when_full: compacts_when_full(settings, auto_compaction),
         window_bytes: buffer_bytes("quorate-window-bytes"),

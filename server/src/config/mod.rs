@@ -95,8 +95,6 @@ pub struct Config {
     pub listen: ListenConfig,
     pub limits: LimitConfig,
     pub storage: StorageConfig,
-    /// The file that overrides the quota in `storage`, and may be in `--start-dir`.
-    pub(crate) backend_quota_file: Option<BackendQuotaFile>,
     pub auto_compaction: AutoCompaction,
     pub log: LogConfig,
     pub traces: Option<TraceConfig>,
@@ -222,12 +220,14 @@ impl LimitConfig {
     }
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct StorageConfig {
     /// Segments of the log to keep; `None` keeps all.
     pub wals_max: Option<u64>,
     /// Size of the data at which writes are refused; `None` is no quota.
     pub quota_bytes: Option<u64>,
+    /// The file that overrides `quota_bytes`, and may be in `--start-dir`.
+    pub(crate) quota_file: Option<BackendQuotaFile>,
     pub auto_disarm: AutoDisarm,
     /// Whether the leader compacts history before it fills the store. With `None`, it does once a client has compacted.
     pub compacts_when_full: Option<bool>,

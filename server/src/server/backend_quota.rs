@@ -95,7 +95,7 @@ impl Start {
 impl BackendQuotaReloader {
     /// Reads the file and the record, if the settings name a file.
     pub(super) fn open(config: &Config, setup: &Setup, report: &Report) -> Option<Self> {
-        let file = config.backend_quota_file.clone()?;
+        let file = config.storage.quota_file.clone()?;
         let watch = FileWatch::new(file.source.clone(), Duration::ZERO);
         let bytes = watch.contents().as_ref().ok().and_then(Option::as_deref);
         let parsed = bytes.and_then(|bytes| file.parse(bytes).ok());

@@ -25,7 +25,7 @@
 //!   of a quorum when it wins an election, and that of its leader when it applies the first entry.
 //! - A member reports only its own quota. If it reported the counting one, two members would keep each other's quota up
 //!   for ever, and no quota could be lowered.
-//! - A member without a file and without early compaction follows nobody. It enforces its flag, as etcd does.
+//! - A member without a file and without early compaction enforces its own flag, as etcd does.
 //!
 //! # Why this is safe
 //!
@@ -71,6 +71,8 @@ pub(crate) struct QuotaStatus {
 pub(super) struct BackendQuota {
     own_id: u64,
     status: QuotaStatus,
+    /// The status that the owner thread has taken last.
+    published: QuotaStatus,
     /// The member has a file for its quota, or a place where one may appear.
     has_file: bool,
     peers: BTreeMap<u64, QuotaReport>,
@@ -96,6 +98,7 @@ impl BackendQuota {
         Self {
             own_id,
             status: QuotaStatus::at_start(quota_bytes),
+            published: QuotaStatus::at_start(quota_bytes),
             has_file: false,
             peers: BTreeMap::new(),
             approved_bytes: 0,
@@ -207,6 +210,13 @@ impl Replica {
 
     pub(crate) fn quota_status(&self) -> QuotaStatus {
         self.quota.status
+    }
+
+    /// Returns the former status if the status has changed since the last call.
+    pub(crate) fn take_quota_change(&mut self) -> Option<QuotaStatus> {
+        let quota = &mut self.quota;
+        (quota.status != quota.published)
+            .then(|| std::mem::replace(&mut quota.published, quota.status))
     }
 
     pub(super) fn take_quota_report(&mut self, id: u64, report: Option<QuotaReport>) {

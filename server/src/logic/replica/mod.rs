@@ -312,7 +312,7 @@ impl Replica {
             Event::PeerDigests { id, report } => self.take_digests(id, *report)?,
             Event::CopyCompared { id, is_equal } => self.divergence.copy_compared(id, is_equal),
             Event::QuotaFile { quota_bytes, needs_room } => {
-                self.quota.configure(quota_bytes, needs_room)
+                self.quota.configure(quota_bytes, needs_room);
             }
             Event::PeerQuota { id, report } => self.take_quota_report(id, report),
             Event::FreeSpace { is_low } => self.take_free_space(is_low, effects),

@@ -28,8 +28,8 @@ use super::{Core, RunError};
 use crate::logic::consensus::ConfState;
 use crate::logic::lease::Lessor;
 use crate::logic::replica::{
-    AutoCompaction, Effect, Event, LogLimits, Persist, Published, QuotaStatus, RaftState, Replica,
-    Reply, RequestId,
+    AutoCompaction, Effect, Event, LogLimits, Persist, Published, RaftState, Replica, Reply,
+    RequestId,
 };
 use crate::logic::state_machine::{Alarm, FlushBatch};
 use crate::member::runtime::handle::{Appended, Batch, Handle, Stop, Waiter};
@@ -66,7 +66,6 @@ pub struct Owner<B> {
     /// The effects that are not performed yet.
     effects: Vec<Effect>,
     published: Published,
-    published_quota: QuotaStatus,
     is_stopping: bool,
 }
 
@@ -233,7 +232,6 @@ impl<B: BackgroundWork> Owner<B> {
         handle.publish_divergence(replica.divergence_status());
         room_report::publish(&mut replica, &handle);
         Self {
-            published_quota: replica.quota_status(),
             replica,
             handle,
             log,
@@ -401,7 +399,7 @@ impl<B: BackgroundWork> Owner<B> {
             if let Some(lineage) = self.replica.take_changed_lineage() {
                 self.handle.peers().set_lineage(lineage);
             }
-            quota_report::publish(&self.replica, &self.handle, &mut self.published_quota);
+            quota_report::publish(&mut self.replica, &self.handle);
             room_report::publish(&mut self.replica, &self.handle);
             self.publish(turn);
             self.handle.publish_contact(&self.replica, self.tick_clock.total_ms);

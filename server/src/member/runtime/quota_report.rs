@@ -25,13 +25,10 @@ pub(super) fn measure(replica: &mut Replica, handle: &Handle) {
     }
 }
 
-/// Publishes the quota if it differs from `published`. The owner thread calls this after each turn.
-pub(super) fn publish(replica: &Replica, handle: &Handle, published: &mut QuotaStatus) {
+/// Publishes the quota if it has changed. The owner thread calls this after each turn.
+pub(super) fn publish(replica: &mut Replica, handle: &Handle) {
+    let Some(before) = replica.take_quota_change() else { return };
     let now = replica.quota_status();
-    if now == *published {
-        return;
-    }
-    let before = std::mem::replace(published, now);
     handle.publish_quota(now);
 
     let quota_bytes = shown(now.counting_bytes);

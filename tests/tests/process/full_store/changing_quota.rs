@@ -129,8 +129,9 @@ fn bad_or_missing_file_never_brings_the_flag_back() -> Outcome {
     let file = QuotaFile::new("8Mi")?;
     let start_dir = format!("--start-dir={}", file.0.path().display());
     let mut server = Server::start(&quorate().with(&[SETTING, "--quota-backend-bytes=1Mi"]))?;
+    let join = format!("--join={}", server.peer_url());
     server.terminate()?;
-    server.respawn_with(&[&start_dir])?;
+    server.respawn_with(&[&start_dir, &join])?;
     eventually(|| Client::open(&server.url())?.put("flood", "v"))?;
     rewrite(&Client::open(&server.url())?, 8)?;
 
@@ -144,7 +145,7 @@ fn bad_or_missing_file_never_brings_the_flag_back() -> Outcome {
     std::fs::remove_file(file.path())?;
     server.wait_log("the file is missing", DEADLINE)?;
     server.terminate()?;
-    server.respawn_with(&[&start_dir])?;
+    server.respawn_with(&[&start_dir, &join])?;
     eventually(|| Client::open(&server.url())?.put("a", "v"))?;
     rewrite(&Client::open(&server.url())?, 2)?;
     assert_eq!(Client::open(&server.url())?.all(FIRST_REVISION)?.len(), 1);

@@ -17,11 +17,7 @@ pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
     raft.proposals_pending.set(gauge(status.raft.proposals_pending.load(Relaxed)));
     raise(&raft.proposals_failed, status.raft.proposals_failed.load(Relaxed));
     raise(&raft.leader_changes, status.raft.leader_changes.load(Relaxed));
-    space.quota_bytes.set(status.sizes.quota_bytes.load(Relaxed));
-    // As above, no quota is 0.
-    space
-        .quota_configured_bytes
-        .set(handle.quota_status().configured_bytes.try_into().unwrap_or(0));
+    refresh_quota(metrics, handle);
     if member_id != 0 {
         raft.id.with_label_values(&[format!("{member_id:x}").as_str()]).set(1);
     }
@@ -88,6 +84,13 @@ fn refresh_index_memory(metrics: &Metrics, handle: &Handle) {
     metrics.live_bytes.set(gauge(memory.footprint.live_bytes));
     metrics.capacity_bytes.set(gauge(memory.capacity.0));
     raise(&metrics.refused_writes, memory.refused_writes);
+}
+
+/// Both metrics are 0 without a quota.
+fn refresh_quota(metrics: &Metrics, handle: &Handle) {
+    let configured_bytes = handle.quota_status().configured_bytes.try_into().unwrap_or(0);
+    metrics.space.quota_configured_bytes.set(configured_bytes);
+    metrics.space.quota_bytes.set(handle.status().sizes.quota_bytes.load(Relaxed));
 }
 
 fn refresh_integrity(metrics: &Metrics, handle: &Handle) {
