@@ -200,27 +200,27 @@ fn reached_by(quotas: &(impl Iterator<Item = u64> + Clone), count: usize) -> u64
 impl Replica {
     /// Sets the quota with which this member starts. Call this before the first event.
     pub(crate) fn start_quota(&mut self, quota_bytes: u64) {
-        self.quota = BackendQuota::new(self.config.member.id, quota_bytes);
+        self.space.quota = BackendQuota::new(self.config.member.id, quota_bytes);
     }
 
     /// Takes the largest quota for which this member's file system has room.
     pub(crate) fn set_quota_room(&mut self, room_bytes: u64) {
-        self.quota.status.report.room_bytes = Some(room_bytes);
+        self.space.quota.status.report.room_bytes = Some(room_bytes);
     }
 
     pub(crate) fn quota_status(&self) -> QuotaStatus {
-        self.quota.status
+        self.space.quota.status
     }
 
     /// Returns the former status if the status has changed since the last call.
     pub(crate) fn take_quota_change(&mut self) -> Option<QuotaStatus> {
-        let quota = &mut self.quota;
+        let quota = &mut self.space.quota;
         (quota.status != quota.published)
             .then(|| std::mem::replace(&mut quota.published, quota.status))
     }
 
     pub(super) fn take_quota_report(&mut self, id: u64, report: Option<QuotaReport>) {
-        self.quota.receive(id, report, &self.progress.conf_state.voters);
+        self.space.quota.receive(id, report, &self.progress.conf_state.voters);
         // The entries of that peer may be applied in this very turn.
         self.follow_quota();
     }
@@ -229,11 +229,11 @@ impl Replica {
     pub(super) fn follow_quota(&mut self) {
         let compacts_early = self.may_compact_early();
         let voters = &self.progress.conf_state.voters;
-        let Some(quota_bytes) = self.quota.decide(voters, compacts_early) else { return };
-        if let Some(early) = &mut self.early {
+        let Some(quota_bytes) = self.space.quota.decide(voters, compacts_early) else { return };
+        if let Some(early) = &mut self.space.early {
             early.change_quota(quota_bytes);
         }
-        if let Some(below_bytes) = &mut self.no_space.disarm_below_bytes {
+        if let Some(below_bytes) = &mut self.space.alarm.disarm_below_bytes {
             *below_bytes = SpaceLimits::disarm_below_bytes(quota_bytes);
         }
     }

@@ -216,7 +216,7 @@ impl Replica {
         let finished = keys.compact_step(self.view.bounds().step(COMPACT_STEP_KEYS), oldest_pin);
         drop(keys);
         if finished.is_some()
-            && let Some(early) = &mut self.early
+            && let Some(early) = &mut self.space.early
         {
             early.renew_reserve();
         }

@@ -215,7 +215,7 @@ impl Replica {
 
     /// Returns whether the store or the disk is full, so that writes may be refused until a compaction or a rewrite ends.
     pub(crate) fn lacks_space(&self) -> bool {
-        self.machine.is_raised(AlarmKind::NoSpace) || self.no_space.disk_is_low
+        self.machine.is_raised(AlarmKind::NoSpace) || self.space.alarm.disk_is_low
     }
 
     pub(super) fn flush_if_due(&mut self, effects: &mut Vec<Effect>) {

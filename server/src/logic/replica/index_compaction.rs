@@ -112,7 +112,7 @@ impl Replica {
     /// Returns the compaction that this member has proposed for lack of memory, once it is applied.
     pub(crate) fn take_index_compaction(&mut self) -> Option<IndexCompaction> {
         let view = &self.view;
-        let compactor = &mut self.no_space.index_compactor;
+        let compactor = &mut self.space.alarm.index_compactor;
         let applied = compactor.proposed.take_if(|own| own.revision <= view.compact_revision())?;
         compactor.lost_tick = 0;
         Some(applied)
@@ -121,14 +121,16 @@ impl Replica {
     /// Does the next step towards free memory, if the index is nearly full.
     pub(super) fn compact_index_early(&mut self) {
         // A compaction begins only when its schedule is durable, and frees its last memory when its deletions are.
-        if self.no_space.index_compactor.is_hurrying && self.view.read().compaction_awaits_flush() {
+        if self.space.alarm.index_compactor.is_hurrying
+            && self.view.read().compaction_awaits_flush()
+        {
             self.flushing.request();
         }
 
         // Only a leader that has applied the whole log knows the history, and which puts are new.
         let leads = self.leading_term().is_some() && self.consensus.can_propose();
         let fill = leads.then(|| self.index_fill()).filter(|fill| fill.may_compact);
-        let compactor = &mut self.no_space.index_compactor;
+        let compactor = &mut self.space.alarm.index_compactor;
         let Some(fill) = fill.filter(|_| self.now_tick >= compactor.lost_tick) else {
             compactor.search = None;
             compactor.settled_puts = None;
@@ -147,7 +149,7 @@ impl Replica {
         let capacity = pressure.capacities.for_writes;
         let compact_revision = self.view.compact_revision();
         let index_bytes = self.view.read().index().footprint().bytes;
-        let compactor = &mut self.no_space.index_compactor;
+        let compactor = &mut self.space.alarm.index_compactor;
         compactor.pressure = Some(pressure);
 
         // The entry of an early compaction looks like any other, so each member goes by the size of its index.
@@ -185,18 +187,18 @@ impl Replica {
     /// refuses, because the compact revision never falls.
     fn limit_transfers_for_memory(&mut self, is_awaited: bool) {
         if !is_awaited || !self.view.is_compaction_held_by_transfer() {
-            self.no_space.index_compactor.stalled_at_index = None;
+            self.space.alarm.index_compactor.stalled_at_index = None;
             return;
         }
         let applied_index = self.applied_index();
-        match self.no_space.index_compactor.stalled_at_index {
+        match self.space.alarm.index_compactor.stalled_at_index {
             _ if !self.consensus.is_leader() => self.view.expire_transfers(),
             Some(stalled_at_index) if applied_index > stalled_at_index => {
                 self.view.expire_transfers()
             }
             Some(_) => {}
             None => {
-                self.no_space.index_compactor.stalled_at_index = Some(applied_index);
+                self.space.alarm.index_compactor.stalled_at_index = Some(applied_index);
                 self.pending
                     .proposals
                     .add_internal(internal::compact(self.view.compact_revision()));

@@ -26,7 +26,7 @@ impl Replica {
                 "Raft knows only listed members",
             ),
             (
-                !self.no_space.has_waiting() || !self.no_space.has_alarm(&self.machine),
+                !self.space.alarm.has_waiting() || !self.space.alarm.has_alarm(&self.machine),
                 "a refused write waits only for the alarm",
             ),
         ];

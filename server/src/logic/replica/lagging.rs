@@ -142,7 +142,7 @@ impl Replica {
         }
         let may_be_needed = self.healthy_voters() < self.voters().count()
             || self.leadership.has_slow_peer()
-            || self.no_space.disk_is_low;
+            || self.space.alarm.disk_is_low;
         let applied_index = self.applied_index();
         let Lagging { mark_index, guessed_index, .. } = &mut self.leadership.lagging;
         if !may_be_needed {
@@ -217,7 +217,7 @@ impl Replica {
         let applied = Mark { index: self.applied_index(), bytes: self.progress.applied_bytes };
         let state_bytes = self.sizes().total_bytes;
         let Lagging { members, kept_log, .. } = &mut self.leadership.lagging;
-        kept_log.is_disk_tight |= self.no_space.disk_is_low;
+        kept_log.is_disk_tight |= self.space.alarm.disk_is_low;
         kept_log.advance(applied, state_bytes);
         if !self.consensus.is_leader() {
             return flushed_index;

@@ -239,7 +239,7 @@ impl Replica {
             is_voter: self.progress.conf_state.voters.contains(&self.config.consensus.id),
             is_leader: self.consensus.is_leader(),
             has_leader: *leader_id != 0,
-            is_low: self.no_space.disk_is_low,
+            is_low: self.space.alarm.disk_is_low,
         });
         let successor = self.yield_to_faster_disk();
         let disks = &self.leadership.disks;

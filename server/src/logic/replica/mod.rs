@@ -60,7 +60,6 @@ use crate::logic::mvcc::{Rows, Sizes};
 use crate::logic::state_machine::{Alarm, FatalError, Member, Restored, StateMachine};
 
 use apply::Progress;
-use backend_quota::BackendQuota;
 use compaction::CompactionWaits;
 use divergence::Divergence;
 use early_compaction::EarlyCompactor;
@@ -68,9 +67,9 @@ use flushing::Flushing;
 use leadership::Leadership;
 use leases::Leases;
 use membership::MemberChanges;
-use no_space::NoSpaceAlarm;
 use proposals::Proposals;
 use reads::Reads;
+use space::StoreSpace;
 
 pub use backend_quota::QuotaReport;
 pub(crate) use backend_quota::{AwaitedVoter, NO_QUOTA, QuotaStatus};
@@ -199,10 +198,7 @@ pub struct Replica {
     leases: Leases,
     flushing: Flushing,
     leadership: Leadership,
-    quota: BackendQuota,
-    no_space: NoSpaceAlarm,
-    /// `None` without a quota, or if the settings forbid early compaction.
-    early: Option<EarlyCompactor>,
+    space: StoreSpace,
     divergence: Divergence,
 }
 
@@ -249,13 +245,7 @@ impl Replica {
             leases: Leases::new(config.lease, view.bounds()),
             flushing: Flushing::new(config.flush, generation, applied_index),
             leadership: Leadership::new(config.auto_compaction),
-            quota: BackendQuota::new(config.member.id, NO_QUOTA),
-            no_space: NoSpaceAlarm::new(
-                config.member.id,
-                config.disarm_below_bytes,
-                config.disarms_unknown_alarms,
-            ),
-            early: None,
+            space: StoreSpace::new(&config),
             divergence,
             view,
             rows,
@@ -292,7 +282,7 @@ impl Replica {
                 effects.push(Effect::Reply { id, reply: Reply::LeasesChecked(checked) });
             }
             Event::RefuseForSpace { id } => {
-                self.no_space.refuse((id, self.deadline_tick()), effects);
+                self.space.alarm.refuse((id, self.deadline_tick()), effects);
                 self.raise_no_space();
             }
             Event::Message(message) => self.take_message(*message, effects)?,
@@ -312,7 +302,7 @@ impl Replica {
             Event::PeerDigests { id, report } => self.take_digests(id, *report)?,
             Event::CopyCompared { id, is_equal } => self.divergence.copy_compared(id, is_equal),
             Event::QuotaFile { quota_bytes, needs_room } => {
-                self.quota.configure(quota_bytes, needs_room);
+                self.space.quota.configure(quota_bytes, needs_room);
             }
             Event::PeerQuota { id, report } => self.take_quota_report(id, report),
             Event::FreeSpace { is_low } => self.take_free_space(is_low, effects),
@@ -374,8 +364,8 @@ impl Replica {
         let can_apply = !self.progress.is_idle() && !self.is_apply_paused();
         let can_free_memory = self.view.compaction_runnable()
             || self.view.is_evictable()
-            || self.no_space.index_compactor.has_work();
-        let has_early_work = self.early.as_ref().is_some_and(EarlyCompactor::has_work);
+            || self.space.alarm.index_compactor.has_work();
+        let has_early_work = self.space.early.as_ref().is_some_and(EarlyCompactor::has_work);
         can_apply || self.leases.has_work() || can_free_memory || has_early_work
     }
 
@@ -456,23 +446,23 @@ impl Replica {
         self.view.advance_clock(elapsed_ms);
         self.pending.proposals.expire(self.now_tick, self.config.request_ticks, effects);
         self.pending.reads.expire(self.now_tick, effects);
-        self.no_space.expire(self.now_tick, effects);
+        self.space.alarm.expire(self.now_tick, effects);
         self.leadership.expire(self.now_tick, effects);
         self.promote_added_voter();
         self.guess_unneeded_entries();
-        if self.no_space.has_waiting() {
+        if self.space.alarm.has_waiting() {
             self.raise_no_space();
         }
         let used_bytes = self.room().map_or(self.sizes().in_use_bytes, |room| room.fill.used_bytes);
-        self.no_space.tick(elapsed_ms, used_bytes, &self.machine);
+        self.space.alarm.tick(elapsed_ms, used_bytes, &self.machine);
         self.auto_compact(effects);
     }
 
     /// Answers reads that waited for an applied entry, and refused writes that waited for the NOSPACE alarm.
     fn answer_waiting(&mut self, effects: &mut Vec<Effect>) {
         self.pending.reads.release(self.applied_index(), effects);
-        if self.no_space.has_waiting() && self.no_space.has_alarm(&self.machine) {
-            self.no_space.alarm_raised(effects);
+        if self.space.alarm.has_waiting() && self.space.alarm.has_alarm(&self.machine) {
+            self.space.alarm.alarm_raised(effects);
         }
     }
 
@@ -496,7 +486,8 @@ impl Replica {
     /// Proposes the NOSPACE alarm, unless it is raised or was proposed a moment ago.
     fn raise_no_space(&mut self) {
         let again_ticks = self.config.consensus.election_ticks as u64;
-        if let Some(raise) = self.no_space.propose_alarm(self.now_tick, again_ticks, &self.machine)
+        if let Some(raise) =
+            self.space.alarm.propose_alarm(self.now_tick, again_ticks, &self.machine)
         {
             self.pending.proposals.add_internal(raise);
         }
@@ -509,7 +500,7 @@ impl Replica {
         if !self.consensus.is_leader() || !self.consensus.can_propose() {
             return;
         }
-        if self.successor().is_some() && !self.no_space.has_alarm(&self.machine) {
+        if self.successor().is_some() && !self.space.alarm.has_alarm(&self.machine) {
             self.hand_over();
         } else {
             self.raise_no_space();
@@ -517,7 +508,7 @@ impl Replica {
     }
 
     fn take_free_space(&mut self, is_low: bool, effects: &mut Vec<Effect>) {
-        self.no_space.disk_is_low = is_low;
+        self.space.alarm.disk_is_low = is_low;
         if is_low {
             self.release_log(effects);
             self.yield_or_raise_no_space();

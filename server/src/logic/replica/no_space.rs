@@ -145,17 +145,17 @@ impl NoSpaceAlarm {
 impl Replica {
     /// Disarms the alarms of all members, if the store has had room for long enough. A member that raised one may be gone.
     pub(super) fn disarm_no_space(&mut self) {
-        if self.no_space.roomy_ms < DISARM_DELAY_MS || self.leading_term().is_none() {
+        if self.space.alarm.roomy_ms < DISARM_DELAY_MS || self.leading_term().is_none() {
             return;
         }
-        self.no_space.roomy_ms = 0;
+        self.space.alarm.roomy_ms = 0;
         // Apply disarms an alarm whoever has raised it, as release 0.8 does. So if the log already has a client's freeze
         // that is not applied yet, our entry would follow it and end it. This check and the append are one step, so any
         // other freeze comes after our entry, and stays.
         if self.consensus.unapplied_commands().any(is_freeze) {
             return;
         }
-        let disarms = self.no_space.member_alarms(&self.machine).map(internal::disarm).collect();
+        let disarms = self.space.alarm.member_alarms(&self.machine).map(internal::disarm).collect();
         // If Raft refuses them, the next attempt follows after the delay.
         let _ = self.consensus.propose(disarms);
     }

@@ -32,7 +32,7 @@ impl Replica {
             return Ok(());
         }
         // This member would hand over at once. The leader gives up the transfer after an election timeout.
-        if message.kind() == MessageKind::TimeoutNow && self.no_space.disk_is_low {
+        if message.kind() == MessageKind::TimeoutNow && self.space.alarm.disk_is_low {
             return Ok(());
         }
         // Each member would exit at a command that it cannot read. The other commands belong to other clients.

@@ -1,12 +1,14 @@
 //! Connects a replica to its [`EarlyCompactor`]: decides whether this store may compact early, gathers the facts, and
 //! performs the actions.
 
-use super::Replica;
+use super::backend_quota::{BackendQuota, NO_QUOTA};
 use super::early_compaction::{
     AppliedCommand, CommandKind, EarlyCompaction, EarlyCompactor, Facts, Sign, SpaceAction,
     StoreBytes,
 };
+use super::no_space::NoSpaceAlarm;
 use super::room::{Room, SpaceLimits};
+use super::{Config, Replica};
 use crate::logic::mvcc::KeySpace;
 use crate::logic::state_machine::{AlarmKind, Command, Request, internal};
 
@@ -25,6 +27,25 @@ pub enum CompactWhenFull {
     Always,
 }
 
+/// The state by which a replica keeps its store within the quota.
+pub(super) struct StoreSpace {
+    pub(super) quota: BackendQuota,
+    pub(super) alarm: NoSpaceAlarm,
+    /// `None` without a quota, or if the settings forbid early compaction.
+    pub(super) early: Option<EarlyCompactor>,
+}
+
+impl StoreSpace {
+    pub(super) fn new(config: &Config) -> Self {
+        let id = config.member.id;
+        Self {
+            quota: BackendQuota::new(id, NO_QUOTA),
+            alarm: NoSpaceAlarm::new(id, config.disarm_below_bytes, config.disarms_unknown_alarms),
+            early: None,
+        }
+    }
+}
+
 /// The facts about a command that [`Replica::note_applied`] needs from before its application.
 pub(super) struct BeforeApply {
     kind: CommandKind,
@@ -37,7 +58,8 @@ impl Replica {
     /// first event. The limits count while [`Replica::may_compact_early`].
     pub(crate) fn compact_when_full(&mut self, limits: SpaceLimits) {
         let election_ticks = self.config.consensus.election_ticks as u64;
-        self.early = Some(EarlyCompactor::new(limits, self.config.request_ticks, election_ticks));
+        self.space.early =
+            Some(EarlyCompactor::new(limits, self.config.request_ticks, election_ticks));
         self.compact_early();
     }
 
@@ -57,16 +79,16 @@ impl Replica {
 
     /// Returns the room for writes, or `None` without early compaction.
     pub(crate) fn room(&self) -> Option<Room> {
-        Some(self.early.as_ref()?.room(&self.space_facts()?))
+        Some(self.space.early.as_ref()?.room(&self.space_facts()?))
     }
 
     /// Returns whether this member has newly found that its quota is probably mistyped.
     pub(crate) fn take_far_above_quota(&mut self) -> bool {
-        self.early.as_mut().is_some_and(EarlyCompactor::take_warning)
+        self.space.early.as_mut().is_some_and(EarlyCompactor::take_warning)
     }
 
     pub(crate) fn take_early_compaction(&mut self) -> Option<EarlyCompaction> {
-        self.early.as_mut()?.take_report()
+        self.space.early.as_mut()?.take_report()
     }
 
     /// Returns the bytes that no compaction can free.
@@ -76,14 +98,18 @@ impl Replica {
 
     /// Advances the time for which writes have lacked room. `has_waiting_writes` is about the clients of this member.
     pub(crate) fn tick_room(&mut self, has_waiting_writes: bool) {
-        let (Some(facts), Some(early)) = (self.space_facts(), &mut self.early) else { return };
+        let (Some(facts), Some(early)) = (self.space_facts(), &mut self.space.early) else {
+            return;
+        };
         let actions = early.tick(&facts, has_waiting_writes);
         self.perform_space_actions(actions);
     }
 
     /// Does the next step towards free space, if the store is nearly full.
     pub(super) fn compact_early(&mut self) {
-        let (Some(facts), Some(early)) = (self.space_facts(), &mut self.early) else { return };
+        let (Some(facts), Some(early)) = (self.space_facts(), &mut self.space.early) else {
+            return;
+        };
         let mut actions = early.observe(&facts);
         let keys = self.view.read();
         actions.extend(early.advance(&facts, &keys));
@@ -96,7 +122,7 @@ impl Replica {
     }
 
     pub(super) fn before_apply(&self, request: &Request) -> Option<BeforeApply> {
-        if self.early.is_none() || !self.may_compact_early() {
+        if self.space.early.is_none() || !self.may_compact_early() {
             return None;
         }
         let keys = self.view.read();
@@ -120,7 +146,7 @@ impl Replica {
 
     pub(super) fn note_applied(&mut self, before: &BeforeApply) {
         let after = self.store_bytes(&self.view.read());
-        let Some(early) = &mut self.early else { return };
+        let Some(early) = &mut self.space.early else { return };
         let term = self.progress.applied_term;
         let command = AppliedCommand { kind: before.kind, term, before: before.store, after };
         early.note_applied(&command, self.now_tick);
@@ -134,7 +160,7 @@ impl Replica {
 
     /// Returns `None` unless this member compacts early now.
     fn space_facts(&self) -> Option<Facts> {
-        if self.early.is_none() || !self.may_compact_early() {
+        if self.space.early.is_none() || !self.may_compact_early() {
             return None;
         }
         let keys = self.view.read();
@@ -161,9 +187,9 @@ impl Replica {
             is_all_compacted,
             is_compacting,
             awaits_transfer: is_compacting && self.view.is_compaction_held_by_transfer(),
-            is_any_disk_low: self.no_space.disk_is_low || self.leadership.has_low_peer(),
+            is_any_disk_low: self.space.alarm.disk_is_low || self.leadership.has_low_peer(),
             has_alarm,
-            has_member_alarm: has_alarm && self.no_space.has_member_alarm(),
+            has_member_alarm: has_alarm && self.space.alarm.has_member_alarm(),
             is_corrupt: self.machine.is_raised(AlarmKind::Corrupt),
         })
     }

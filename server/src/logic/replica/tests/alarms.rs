@@ -8,7 +8,7 @@ const SECOND: Event = Event::Tick { elapsed_ms: 1000 };
 
 fn disarming_leader() -> Lone {
     let mut lone = Lone::leading();
-    lone.replica.no_space.disarm_below_bytes = Some(1000);
+    lone.replica.space.alarm.disarm_below_bytes = Some(1000);
     lone
 }
 
