@@ -543,8 +543,9 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - message: >-
-                    bootstrap applies to a new cluster only; to restore this cluster, run `kubectl
-                    quorate restore`; do not delete it, because that can delete its PVCs
+                    bootstrap applies to a new cluster only; if the cluster reports RestoreFailed,
+                    follow its status; to restore a cluster that has data, run `kubectl quorate
+                    restore`, and do not delete that cluster, because that can delete its PVCs
                   rule: >-
                     self == oldSelf || !has(self.fromBackup) || has(self.fromBackup.archive) &&
                     has(oldSelf.fromBackup) && has(oldSelf.fromBackup.archive)
@@ -598,9 +599,10 @@ spec:
                   electionTimeout: 1s
                   heartbeatInterval: 100ms
                   logLevel: info
-                  quotaBytes: 2Gi
                   snapshotCount: 10000
-                description: Settings of the server. A change restarts the members, one at a time.
+                description: >-
+                  Settings of the server. A change restarts the members, one at a time, except
+                  for a change of `quotaBytes`.
                 properties:
                   autoCompaction:
                     default:
@@ -624,7 +626,7 @@ spec:
                         x-kubernetes-int-or-string: true
                     type: object
                   compactWhenFull:
-                    description: "Near the quota, compacts history that `autoCompaction` would still keep, so that writes go on. Needs version 0.8 in `image`. Default: true if an operator of 0.8 or later created the cluster without `bootstrap.fromBackup`."
+                    description: "Near the quota, compacts history that `autoCompaction` would still keep, so that writes go on. Needs version 0.8 in `image`. Default: true for a new cluster; an existing cluster keeps what it has."
                     type: boolean
                   compress:
                     description: "Compresses large values on the members' disks. Needs version 0.8 in `image`, and a defragmentation without it before the image goes back to 0.7. Default: as for `compactWhenFull`."
@@ -651,10 +653,7 @@ spec:
                     - error
                     type: string
                   quotaBytes:
-                    default: 2Gi
-                    description: >-
-                      Size of the data after which writes are refused. From 1Gi on, `storage.size`
-                      should be five times as much.
+                    description: "Size of the data after which writes are refused. `storage.size` should be five times as much. A change restarts no member of version 0.9 or later. Default: a fifth of the smallest volume, and at least 2Gi from 8Gi on."
                     x-kubernetes-int-or-string: true
                   snapshotCount:
                     default: 10000
@@ -4209,6 +4208,9 @@ spec:
               storage:
                 description: The PVC of each member.
                 properties:
+                  maxSize:
+                    description: "Lets the PVCs grow up to this size, and makes `size` a minimum. They double whenever the live data has reached half of their quota. Needs version 0.9 in `image`, and a StorageClass that expands volumes. Default: no growth."
+                    x-kubernetes-int-or-string: true
                   onDelete:
                     default: Retain
                     description: Whether the PVCs are deleted with the cluster.
@@ -4218,8 +4220,8 @@ spec:
                     type: string
                   size:
                     description: >-
-                      Size of each member's PVC. It may grow, never shrink. The default
-                      `config.quotaBytes` of 2Gi can need 10Gi.
+                      Size of each member's PVC. It may grow, never shrink. The quota follows it,
+                      unless `config.quotaBytes` is set.
                     x-kubernetes-int-or-string: true
                   storageClassName:
                     description: "StorageClass of the PVCs. Default: the default class of the Kubernetes cluster. A change applies to new PVCs only."
@@ -4410,7 +4412,7 @@ spec:
                 type: string
               conditions:
                 default: []
-                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`, `OutOfMemory`, `SlowDisk`, `SmallStorage`, `Stalled` and `TemplateEdited` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`. A new cluster is `Withheld` while its backups may have newer data."
+                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`, `OutOfMemory`, `SlowDisk`, `SmallStorage`, `Stalled`, `StorageLimited` and `TemplateEdited` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`. A new cluster is `Withheld` while its backups may have newer data."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -4613,6 +4615,11 @@ spec:
               phase:
                 description: A summary in one word. Automation should use the conditions.
                 type: string
+              quotaBytes:
+                description: >-
+                  The quota that the members last reported. Until the first member runs, the
+                  quota with which it will start.
+                x-kubernetes-int-or-string: true
               readyMembers:
                 default: 0
                 description: Members that vote and serve clients.
@@ -4653,7 +4660,7 @@ spec:
                   deadline:
                     description: >-
                       The time at which the request fails, if the backup that it names is still
-                      missing or incomplete.
+                      missing, incomplete or too large.
                     format: date-time
                     type: string
                   message:
@@ -4746,6 +4753,30 @@ spec:
               selector:
                 description: Selects the members' pods.
                 type: string
+              storage:
+                description: The size of the members' PVCs.
+                properties:
+                  expandingSince:
+                    description: >-
+                      The time since which a volume has been smaller than `size`, or a member has
+                      lacked the quota of that size.
+                    format: date-time
+                    type: string
+                  grownTo:
+                    description: The size that the live data has last called for.
+                    x-kubernetes-int-or-string: true
+                  restoreSize:
+                    description: >-
+                      The size of the PVC that a running restore fills, if its backup did not fit
+                      `size`.
+                    x-kubernetes-int-or-string: true
+                  size:
+                    default: ""
+                    description: >-
+                      The size that the operator requests for each PVC. It exceeds `storage.size`
+                      after a growth.
+                    x-kubernetes-int-or-string: true
+                type: object
               template:
                 description: The record by which the operator finds edits of the StatefulSet's pod template.
                 properties:
