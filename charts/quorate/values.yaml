@@ -20,7 +20,7 @@ storage:
 # networkPolicy: {enabled: true}
 
 # The spec of a QuorateBackupSchedule for this cluster, without `clusterRef`. Empty: no backups.
-# To end the backups of an installed release, write `backup: null`. An upgrade that merely omits `backup` is refused.
+# To end the backups of an installed release, write `backup: false`. An upgrade that merely omits `backup` is refused.
 backup: {}
 #  schedule: "0 3 * * *"
 #  retention: {keepLast: 14}

@@ -194,9 +194,25 @@ fn null_removes_any_optional_value() {
 #[test]
 fn upgrade_without_backup_renders_without_kubernetes() {
     let args = ["demo", CLUSTER, "--is-upgrade", "--api-versions=quorate.io/v1alpha1"];
-    for values in [json!({}), json!({"backup": null})] {
+    for values in [json!({}), json!({"backup": null}), json!({"backup": false})] {
         assert_eq!(kinds(&template(&args, &values).unwrap()), ["QuorateCluster"]);
     }
+}
+
+#[test]
+fn false_ends_the_backups_also_below_a_parent_chart() {
+    let own = json!({"backup": {"schedule": "@daily", "target": {"s3": {"bucket": "b"}}}});
+    let of_parent = json!({"quorate-operator": {"enabled": false}, "quorate": own});
+    for (chart, values, setting) in [
+        (CLUSTER, &own, "backup=false"),
+        ("operator/tests/parent-chart", &of_parent, "quorate.backup=false"),
+    ] {
+        assert!(kinds(&rendered(chart, values)).contains(&"QuorateBackupSchedule"));
+        let objects = template(&["demo", chart, "--set", setting], values).unwrap();
+        assert_eq!(objects, rendered(CLUSTER, &json!({})), "{chart}");
+    }
+    let error = template(&["demo", CLUSTER], &json!({"backup": true})).unwrap_err();
+    assert!(error.contains("/backup"), "{error}");
 }
 
 #[test]

@@ -162,7 +162,7 @@ class StartScenarios:
             forgetful = json.dumps({key: value for key, value in json.loads(values).items() if key != "backup"})
             refused("would delete the QuorateBackupSchedule", install, name, forgetful)
             check("fromNewest" in get("qc", name)["spec"]["bootstrap"] and get("qbs", name), "the refusal has changed objects")
-            install(name, forgetful, "--set", "backup=null")
+            install(name, forgetful, "--reuse-values", "--set", "backup=false")
             until(60, "the schedule is gone", lambda: not kubectl("get", "qbs", name, "--ignore-not-found"))
             install(name, forgetful)
 
