@@ -174,8 +174,8 @@ EXPECTED: dict[str, Expected] = {
     "manual": {"demo": SCHEDULE | {"BackupFailed"}, "restored": {"NewerBackup"}},
     "namesake": {"namesake*": {"BackupFailed"}},
     "new_credentials": {"rekeyed": SCHEDULE},
-    "move_and_clone": {"mover": NONE},
     # A schedule warns while its cluster is missing, or waits for a choice.
+    "move_and_clone": {"mover": SCHEDULE | {"BootstrapInDoubt"}},
     "no_bootstrap": {"unasked": SCHEDULE | {"BootstrapInDoubt"}},
     "other_namespace": {"homonym": SCHEDULE | {"BootstrapInDoubt"}},
     "outdated_backup": {"stale": SCHEDULE | {"BootstrapInDoubt"}, "stale-clone": NONE},
