@@ -24,7 +24,8 @@ pub const REPLACE_MEMBER: &str = "quorate.io/replace-member";
 pub const RECOVER_QUORUM: &str = "quorate.io/recover-quorum";
 /// Replaces the CAs with these fingerprints, which commas separate.
 pub const ROTATE_CA: &str = "quorate.io/rotate-ca";
-/// Takes over the PVCs and the ownerless objects of the deleted cluster with this UID.
+/// Takes over the PVCs and the ownerless objects of the deleted cluster with this UID. Take the UID from the PVCs'
+/// label `quorate.io/cluster-uid`, not from the new cluster.
 pub const ADOPT_CLAIMS: &str = "quorate.io/adopt-claims";
 /// Adopts the PVCs that were copied from the cluster with this UID, and makes them an independent cluster.
 pub const SEPARATE_COPY: &str = "quorate.io/separate-copy";
