@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{
     Container, EnvFromSource, EnvVar, EnvVarSource, PodAffinityTerm, PodSpec, PodTemplateSpec,
     SecretEnvSource, SecretKeySelector, Volume,
 };
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::ResourceExt;
 use kube::api::ObjectMeta;
@@ -28,7 +29,7 @@ use crate::api::v1alpha1::{
     Store, Target,
 };
 use crate::pods;
-use crate::values::hash;
+use crate::values::{Version, hash, version};
 
 /// Where a volume claim is mounted.
 const VOLUME: &str = "/backups";
@@ -305,6 +306,19 @@ fn staging(cluster: &QuorateCluster, store: Store, args: Vec<String>, snapshots:
     build(settings::of_job(cluster, scratch_mib), store, args)
 }
 
+/// Returns the size up to which the operator replaces the PVC of a restore. A Job before release 0.9 ignores its limit, and
+/// reports no shortage, so its PVC never grows.
+pub(crate) fn largest_size(object: &QuorateCluster) -> &Quantity {
+    const FIRST_WITH_LIMIT: Version = (0, 9);
+    let release = object.image().tag.as_deref().and_then(version);
+    let storage = &object.spec.storage;
+    let max_size = storage
+        .max_size
+        .as_ref()
+        .filter(|_| release.is_none_or(|release| release >= FIRST_WITH_LIMIT));
+    max_size.unwrap_or(&storage.size)
+}
+
 /// Returns a Job that restores. The size of the snapshot is unknown, but its data must fit the quota and the PVC.
 ///
 /// The Job downloads to the member's `volume` if that has ample space.
@@ -315,7 +329,7 @@ pub(crate) fn restoring(
     volume: &str,
 ) -> JobSpec {
     // A PVC that may grow counts with its largest size, because the operator replaces it if a download fills it.
-    let claim_mib = settings::mib(crate::cluster::sizing::restore::largest_size(cluster));
+    let claim_mib = settings::mib(largest_size(cluster));
     let quota_mib = settings::quota_mib(cluster);
     let copies = store.staged_copies();
     let (downloads, is_ample) = (copies > 0, claim_mib >= (2 + copies) * quota_mib);

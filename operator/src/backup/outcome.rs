@@ -6,6 +6,9 @@ use quorate_proto::jobs::{Fault, KEY_VARIABLE, Report, exit};
 
 use super::job::{self, CONTAINER};
 use super::legacy;
+use crate::api::keys::REQUESTED_BYTES;
+use crate::cluster::inventory::Shortage;
+use crate::cluster::manifests::DATA;
 use crate::job_state::{self, End, JobState, command_exit, containers, is_disrupted};
 
 /// Longer texts of a pod are cut. A refused restore ends with its nearest points, and an Event takes 1,024 bytes.
@@ -71,6 +74,23 @@ impl Outcome {
     /// Returns why an attempt has failed or does not start, unless another attempt has succeeded.
     pub(super) fn problem(&self) -> Option<String> {
         self.message.clone().filter(|_| self.success.is_none())
+    }
+
+    /// Returns the shortage of a restore Job's latest attempt. The Job's own retries would only meet it again.
+    pub(crate) fn shortage(&self, job: &Job) -> Option<Shortage> {
+        let template = &job.spec.as_ref()?.template;
+        let noted = template.metadata.as_ref()?.annotations.as_ref()?.get(REQUESTED_BYTES)?;
+        let disk = Shortage::Disk { volume_bytes: noted.parse().ok()? };
+        let mut variables = template.spec.as_ref()?.containers.first()?.env.iter().flatten();
+        let downloads_to_volume = variables
+            .any(|variable| variable.name == "TMPDIR" && variable.value.as_deref() == Some(DATA));
+        let report = self.failure.as_ref().filter(|_| self.success.is_none())?;
+        match (report.fault?, report.findings.data_bytes) {
+            (Fault::TooLarge, Some(data_bytes)) => Some(Shortage::Quota { data_bytes }),
+            (Fault::TooLarge, None) => Some(disk),
+            (Fault::FullScratch, _) if downloads_to_volume => Some(disk),
+            _ => None,
+        }
     }
 }
 

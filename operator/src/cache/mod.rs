@@ -41,7 +41,7 @@ use tokio::time::Instant;
 pub(crate) use self::scope::Changed;
 use self::scope::Scope;
 use crate::api::keys::{ARCHIVER_LABEL, CLUSTER_LABEL};
-use crate::cluster::backend_quota::CONFIG_MAP_SUFFIX;
+use crate::cluster::desired::BACKEND_QUOTA_SUFFIX;
 use crate::context::Context;
 
 /// A poll that takes longer leaves the cached response in use.
@@ -195,7 +195,7 @@ impl Stored {
         let age_max = match query.scope().as_ref().map(|scope| scope.plural.as_str()) {
             Some("secrets") => polling.secrets,
             // The members keep their quota without this ConfigMap, so its deletion is not urgent.
-            Some("configmaps") if query.path.ends_with(CONFIG_MAP_SUFFIX) => polling.others,
+            Some("configmaps") if query.path.ends_with(BACKEND_QUOTA_SUFFIX) => polling.others,
             Some(plural) if RECREATED.contains(&plural) && self.status.is_success() => {
                 polling.recreated
             }

@@ -14,14 +14,12 @@ use kube::api::ObjectMeta;
 use quorate_proto::member_exit::OWN_WRITES_PHRASE;
 
 use super::apply::edits::rules::Edits;
-use super::backend_quota::QuotaFacts;
 use super::decide::evidence;
 use super::decide::rollback::Mark;
 use super::desired::{CONTAINER, Ports};
 use super::inventory::{Generation, Inventory, Role, Volume};
 use super::manifests::claims;
 use super::observed::{Claim, Observed, Ordinal, Pod, Recovery, Set};
-use super::prepare::validate::Limits;
 use crate::api::keys::{
     CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, NAMESPACE_ANNOTATION, RESTORE,
     ROLLED_BACK_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION, TEMPLATE_LABEL,
@@ -318,18 +316,7 @@ impl Children {
         self.claims.iter().find(|claim| claim.name_any() == name)
     }
 
-    /// Returns the limits that the existing PVCs put on the spec: their size, the version that last ran on them, and
-    /// their quota.
-    pub(crate) fn limits(&self, uid: &str) -> Limits {
-        Limits {
-            claims_bytes_max: self.claims_bytes_max(uid),
-            claims_bytes_min: self.claims.iter().filter_map(granted_bytes).min().unwrap_or(0),
-            version: evidence::cluster_version(self.observed_claims(uid).values()),
-            quota: QuotaFacts::of(self, uid),
-        }
-    }
-
-    fn observed_claims(&self, uid: &str) -> BTreeMap<Ordinal, Claim> {
+    pub(super) fn observed_claims(&self, uid: &str) -> BTreeMap<Ordinal, Claim> {
         let mut claims: BTreeMap<_, _> =
             self.claims.iter().filter_map(|one| claim(one, uid)).collect();
         // A ready pod proves that its image has run on the PVC. The PVC's annotation says so only one reconcile later.
@@ -343,7 +330,7 @@ impl Children {
 
     /// Returns the largest PVC size that the spec has requested and a volume has provided. An autoresizer may have
     /// grown PVCs further, so the size in the StatefulSet's template caps the result.
-    fn claims_bytes_max(&self, uid: &str) -> u64 {
+    pub(super) fn claims_bytes_max(&self, uid: &str) -> u64 {
         let is_own = |claim: &&PersistentVolumeClaim| {
             claim.labels().get(CLUSTER_UID_LABEL).is_none_or(|made_by| made_by == uid)
         };
@@ -543,12 +530,12 @@ mod tests {
     fn only_an_image_that_ran_limits_versions() {
         let mut children =
             children(&json!([{"name": "quorate", "image": "quorate:0.2.0"}]), &json!([]));
-        assert_eq!(children.limits("").version, None);
+        assert_eq!(Limits::of(&children, "").version, None);
         children.claims.push(used_claim("1", "1"));
-        assert_eq!(children.limits("").version, Some((0, 1)));
+        assert_eq!(Limits::of(&children, "").version, Some((0, 1)));
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
         children.pods[0].status = serde_json::from_value(ready).unwrap();
-        assert_eq!(children.limits("").version, Some((0, 2)));
+        assert_eq!(Limits::of(&children, "").version, Some((0, 2)));
     }
 
     #[test]
@@ -566,7 +553,7 @@ mod tests {
                 claims: vec![used_claim(requested, capacity)],
                 ..Children::default()
             };
-            assert_eq!(children.limits("").claims_bytes_max, 1 << 30);
+            assert_eq!(Limits::of(&children, "").claims_bytes_max, 1 << 30);
         }
     }
 }

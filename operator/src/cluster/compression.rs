@@ -38,13 +38,14 @@ pub(crate) fn refuse_old_image(
     // Users may build the image under numbers of their own, such as 0.1.0. If a member with such a tag has reported a
     // compressed store, those numbers say nothing about the release, and no change of the tag could end a refusal.
     let noted_tags = noted.clone().filter_map(|claim| claim.annotations().get(TAG_ANNOTATION));
-    let running = seen.compressed.iter().filter_map(|ordinal| seen.observed.pods.get(ordinal));
+    let running =
+        seen.stores.compressed.iter().filter_map(|ordinal| seen.observed.pods.get(ordinal));
     if noted_tags.chain(running.filter_map(|pod| pod.tag.as_ref())).any(|ran| is_too_old(ran)) {
         return None;
     }
 
     let is_silent = |ordinal: &Ordinal| !seen.replies.statuses.contains_key(ordinal);
-    let mut compressed = seen.compressed.clone();
+    let mut compressed = seen.stores.compressed.clone();
     compressed.extend(noted.filter_map(|claim| ordinal_of(&claim.name_any())).filter(is_silent));
     if compressed.is_empty() {
         return None;
@@ -94,7 +95,7 @@ mod tests {
         let mut seen = Observation::default();
         for &(ordinal, is_compressed) in responses {
             seen.replies.statuses.insert(ordinal, Default::default());
-            seen.compressed.extend(is_compressed.then_some(ordinal));
+            seen.stores.compressed.extend(is_compressed.then_some(ordinal));
         }
         refuse_old_image(&cluster, &children, &seen)
     }

@@ -3,22 +3,26 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use kube::Resource as _;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::backend_quota::{CONFIG_MAP_SUFFIX, Provisional};
 use super::observed::{Id, Ordinal};
 use crate::api::keys::{
     CLIENT_CERT_LABEL, CLIENT_TLS_LABEL, CLUSTER_LABEL, PEER_PORT, PEER_TLS_LABEL,
 };
-use crate::api::v1alpha1::{Archive, ClusterSpec, ConfigSwitches, QuorateCluster};
-use crate::values::hash;
+use crate::api::v1alpha1::{Archive, ClusterSpec, ConfigSwitches, QuorateCluster, Storage};
+use crate::values::{Version, bytes, hash, quantity, version};
 
 /// Name of the server's container. Service meshes add containers of their own.
 pub(crate) const CONTAINER: &str = "quorate";
 /// The annotation that `kubectl rollout restart` sets on a pod template.
 pub(crate) const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
+/// The end of the name of the ConfigMap with the quota.
+pub(crate) const BACKEND_QUOTA_SUFFIX: &str = "-backend-quota";
+const FIRST_THAT_READS_QUOTA_FILE: Version = (0, 9);
 
 /// The desired state of a cluster, which validation derives from the spec and the annotations.
 #[derive(Clone, Debug)]
@@ -31,19 +35,8 @@ pub(crate) struct Cluster {
     pub(crate) flags: Vec<String>,
     /// The settings that the operator turns on by variables.
     pub(crate) switches: ConfigSwitches,
-    /// The present quota of the store: `config.quotaBytes`, or else the one that the operator has derived. It is 0 if the
-    /// spec has an invalid one.
-    pub(crate) quota_bytes: u64,
-    /// Set while a derived quota is only a guess, because no member has reported the size of restored or adopted data yet.
-    pub(crate) provisional_quota: Option<Provisional>,
-    /// The quota that the hash of the template covers. See [`delivery`](super::backend_quota::delivery).
-    pub(crate) hashed_quota: String,
-    /// The size that the members' PVCs have or get, see [`sizing`](super::sizing). It is 0 if the spec's sizes are invalid.
-    pub(crate) storage_bytes: u64,
-    /// The largest size that the spec allows: `storage.maxSize`, or else `storage.size`.
-    pub(crate) storage_bytes_max: u64,
-    /// The size of the PVC that a restore fills.
-    pub(crate) restore_bytes: u64,
+    pub(crate) quota: BackendQuota,
+    pub(crate) sizes: Sizes,
     pub(crate) desired: DesiredMembers,
     /// The UID of the deleted cluster whose PVCs this cluster adopts.
     pub(crate) adopts: Option<String>,
@@ -52,6 +45,42 @@ pub(crate) struct Cluster {
     pub(crate) ports: Ports,
     /// Whether the peer URLs in the member list should have the scheme `https`.
     pub(crate) has_https_peers: bool,
+}
+
+/// The quota of the whole store, which [`backend_quota`](super::backend_quota) chooses.
+#[derive(Clone, Debug)]
+pub(crate) struct BackendQuota {
+    /// The present quota of the store: `config.quotaBytes`, or else the one that the operator has derived. It is 0 if the
+    /// spec has an invalid one.
+    pub(crate) bytes: u64,
+    /// Set while a derived quota is only a guess, because no member has reported the size of restored or adopted data yet.
+    pub(crate) provisional: Option<Provisional>,
+    /// The quota that the hash of the template covers. See [`delivery`](super::backend_quota::delivery).
+    pub(crate) hashed: String,
+}
+
+/// The bounds of a derived quota for data of unknown size, in bytes. The members get `max` meanwhile.
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Provisional {
+    pub(super) min: u64,
+    pub(super) max: u64,
+}
+
+/// The sizes of the PVCs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Sizes {
+    /// The size that the members' PVCs have or get, see [`sizing`](super::sizing). It is 0 if the spec's sizes are invalid.
+    pub(crate) storage_bytes: u64,
+    /// The largest size that the spec allows: `storage.maxSize`, or else `storage.size`.
+    pub(crate) storage_bytes_max: u64,
+    /// The size of the PVC that a restore fills.
+    pub(crate) restore_bytes: u64,
+}
+
+/// Returns whether the next template mounts the file with the quota.
+pub(crate) fn may_read_quota_file(spec: &ClusterSpec) -> bool {
+    let release = spec.pods.image.tag.as_deref().and_then(version);
+    release.is_none_or(|release| release >= FIRST_THAT_READS_QUOTA_FILE)
 }
 
 /// The part of the spec that decides about steps.
@@ -99,7 +128,15 @@ impl Cluster {
     }
 
     pub(crate) fn backend_quota_name(&self) -> String {
-        format!("{}{CONFIG_MAP_SUFFIX}", self.name)
+        format!("{}{BACKEND_QUOTA_SUFFIX}", self.name)
+    }
+
+    /// Returns a size for a PVC or a message, in the spec's own words if the spec has that size.
+    pub(crate) fn size_text(&self, size_bytes: u64) -> Quantity {
+        let Storage { size, max_size, .. } = &self.spec.storage;
+        let mut written = [size].into_iter().chain(max_size);
+        let same = written.find(|text| bytes(text) == Some(size_bytes));
+        same.cloned().unwrap_or_else(|| Quantity(quantity(size_bytes)))
     }
 
     pub(crate) fn restore_name(&self) -> String {

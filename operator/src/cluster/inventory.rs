@@ -14,7 +14,6 @@
 use std::fmt;
 
 use super::observed::{Id, Ordinal};
-use super::sizing::restore::Shortage;
 use crate::api::v1alpha1::RestoreStatus;
 use crate::values::hash;
 
@@ -234,6 +233,15 @@ impl Job {
     pub fn running(uid: String, volume: String) -> Self {
         Self { uid, volume, has_succeeded: None, message: None, has_auth: false, shortage: None }
     }
+}
+
+/// The reason why a backup did not fit the PVC of a restore Job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Shortage {
+    /// The backup has this much data, which is more than the Job was allowed.
+    Quota { data_bytes: u64 },
+    /// A volume of this size was full before the Job knew how large the data is, or before it had written all of it.
+    Disk { volume_bytes: u64 },
 }
 
 /// Everything that a restore under the same name depends on.

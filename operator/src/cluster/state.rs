@@ -14,10 +14,9 @@ use super::decide::bootstrap::Bootstrap;
 use super::decide::gate::Gate;
 use super::decide::rollback::{Mark, Rollback};
 use super::desired::Cluster;
-use super::inventory::Replacement;
+use super::inventory::{Replacement, Shortage};
 use super::observed::{Observed, Ordinal};
 use super::replies::Replies;
-use super::sizing::restore::Shortage;
 use super::topology::Nodes;
 use super::volume_failure::VolumeFailure;
 use crate::api::v1alpha1::{
@@ -41,12 +40,7 @@ pub(crate) struct Observation {
     pub(crate) nodes: Option<Arc<Nodes>>,
     pub(crate) observed: Observed,
     pub(crate) replies: Replies,
-    /// The responding members whose state store is compressed.
-    pub(crate) compressed: BTreeSet<Ordinal>,
-    /// The responding members whose release does not read the file with the quota.
-    pub(crate) without_quota_file: BTreeSet<Ordinal>,
-    /// The bytes that no compaction can free, for the responding members that report them.
-    pub(crate) live_bytes: BTreeMap<Ordinal, u64>,
+    pub(crate) stores: Stores,
     /// Set if the member list comes from a disk that was rolled back.
     pub(crate) rollback: Option<Rollback>,
     /// The PVCs that are known to be rolled back, from this observation or an earlier one.
@@ -61,6 +55,17 @@ pub(crate) struct Observation {
     pub(crate) replacement: Replacement,
     /// The request for that restore, with its snapshot or archive, if that was found.
     pub(crate) restore_source: Option<(RestoreRequest, Box<Snapshot>)>,
+}
+
+/// The facts that the members report about their stores.
+#[derive(Default)]
+pub(crate) struct Stores {
+    /// The responding members whose state store is compressed.
+    pub(crate) compressed: BTreeSet<Ordinal>,
+    /// The responding members whose release does not read the file with the quota.
+    pub(crate) without_quota_file: BTreeSet<Ordinal>,
+    /// The bytes that no compaction can free, for the responding members that report them.
+    pub(crate) live_bytes: BTreeMap<Ordinal, u64>,
 }
 
 /// The facts about the pods that do not serve.

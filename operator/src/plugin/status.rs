@@ -20,7 +20,7 @@ use crate::api::v1alpha1::{
     ArchiveStatus, BootstrapPhase, QuorateBackup, QuorateBackupSchedule, QuorateCluster,
     QuorateQuota, QuorateUser, RECOVERABLE,
 };
-use crate::cluster::backend_quota::flag_bytes;
+use crate::cluster::backend_quota::delivery::flag_bytes;
 use crate::values;
 
 /// More users or quotas than this would fill the screen.

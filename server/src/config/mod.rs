@@ -241,7 +241,7 @@ pub struct StorageConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoDisarm {
     Off,
-    /// Those that a member has raised.
+    /// Only the alarms that a member has raised.
     OfMembers,
     /// Also those that etcd or release 0.8 has stored without their raiser. On 0.8, these settings ended every alarm.
     AlsoUnknown,

@@ -1,4 +1,4 @@
-//! What a member holds fits an equal disk again, although its plain values would not. Data that does not fit fills no disk.
+//! A member's data fits an equal disk again, although its plain values would not. Data that does not fit fills no disk.
 //!
 //! The disk has 320 MiB, so free space is low below 80 MiB. Only the long form writes the 286 MiB that such a member accepts.
 //! The short form takes the disk's space away instead.

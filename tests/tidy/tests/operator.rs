@@ -43,6 +43,8 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/apply/forecast/rules",
         "cluster/apply/partitions",
         "cluster/apply/slow_disks",
+        "cluster/backend_quota",
+        "cluster/backend_quota/",
         "cluster/children",
         "cluster/compression",
         "cluster/decide",
@@ -61,6 +63,8 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/secure/progress",
         "cluster/secure/settings",
         "cluster/secure/trust",
+        "cluster/sizing",
+        "cluster/sizing/",
         "cluster/state",
         "cluster/status",
         "cluster/status/",
@@ -73,7 +77,7 @@ const WITHOUT_IO: &[&[&str]] = &[
     // The restore Job is an object of the cluster.
     &["backup/job", "backup/readiness", "backup/settings", "backup/state", "owners", "pods"],
     &["cluster/desired", "cluster/observed", "cluster/inventory", "cluster/replies"],
-    &["conditions", "values"],
+    &["cluster/backend_quota/rule", "conditions", "values"],
     &["api", "api/"],
 ];
 /// Names that no file without I/O contains.

@@ -19,7 +19,7 @@ use crate::cluster::state::Observation;
 /// An invalid quota leaves the last valid one in place. And until a user has asked for the adoption of a deleted cluster,
 /// its pods may still run, and must not get the quota of this spec.
 fn keeps_file(cluster: &Cluster, children: &Children) -> bool {
-    cluster.quota_bytes > 0 && !children.awaits_adoption(&cluster.uid)
+    cluster.quota.bytes > 0 && !children.awaits_adoption(&cluster.uid)
 }
 
 /// Writes the file, and has the kubelets deliver it.
@@ -43,11 +43,11 @@ pub(super) async fn deliver(
     apply_child(client, cluster, &map, adopts).await?;
 
     // A kubelet updates the volumes of a changed pod at once, and those of other pods after about a minute.
-    let value = cluster.quota_bytes.to_string();
+    let value = cluster.quota.bytes.to_string();
     for pod in children.pods.iter().filter(|pod| pod.annotations().contains_key(HASHED_QUOTA)) {
         let status = ordinal_of(&pod.name_any()).and_then(|at| seen.replies.statuses.get(&at));
         let reported = status.and_then(reported_by);
-        let has_other_quota = reported.is_some_and(|quota| quota != cluster.quota_bytes);
+        let has_other_quota = reported.is_some_and(|quota| quota != cluster.quota.bytes);
         if has_other_quota && pod.annotations().get(DELIVERED_QUOTA) != Some(&value) {
             // Ignore a failure, which only delays the file.
             let _ = annotate_pod(client, pod, DELIVERED_QUOTA, &value).await;

@@ -280,9 +280,9 @@ fn annotations(
         let has_switches = cluster.switches != ConfigSwitches::default();
         annotations
             .push((SWITCHES_ANNOTATION, has_switches.then(|| json!(cluster.switches).to_string())));
-        let is_compressed = seen.compressed.contains(&ordinal);
+        let is_compressed = seen.stores.compressed.contains(&ordinal);
         annotations.push((COMPRESSED_ANNOTATION, is_compressed.then(|| "true".to_owned())));
-        let needs_flag = seen.without_quota_file.contains(&ordinal);
+        let needs_flag = seen.stores.without_quota_file.contains(&ordinal);
         annotations.push((QUOTA_BY_FLAG, needs_flag.then(|| "true".to_owned())));
         let ports = children.ports(ordinal).labels();
         annotations.extend(ports.map(|(key, value)| (key, value.map(str::to_owned))));

@@ -28,12 +28,12 @@ impl Change {
             return None;
         }
         let requested = requested_bytes(claim)?;
-        if requested < cluster.storage_bytes {
+        if requested < cluster.sizes.storage_bytes {
             return Some(Self::Raise);
         }
         let is_own = claim.annotations().get(REQUESTED_BYTES) == Some(&requested.to_string());
         let is_unmet = capacity_bytes(claim)? < requested;
-        let is_corrected = cluster.storage_bytes < requested && !cluster.desired.is_refused;
+        let is_corrected = cluster.sizes.storage_bytes < requested && !cluster.desired.is_refused;
         (is_own && is_unmet && is_corrected).then_some(Self::Lower { from_bytes: requested })
     }
 
@@ -45,8 +45,10 @@ impl Change {
         reason: &str,
     ) -> String {
         let problem = match self {
-            Self::Raise if bytes(&cluster.spec.storage.size) < Some(cluster.storage_bytes) => {
-                format!("was not expanded to {}", cluster.size_text(cluster.storage_bytes).0)
+            Self::Raise
+                if bytes(&cluster.spec.storage.size) < Some(cluster.sizes.storage_bytes) =>
+            {
+                format!("was not expanded to {}", cluster.size_text(cluster.sizes.storage_bytes).0)
             }
             Self::Raise => "is below storage.size and was not expanded".to_owned(),
             Self::Lower { from_bytes } => {
@@ -54,7 +56,7 @@ impl Change {
             }
         };
         // A user who only reverts the mistake meets this rule, and needs no new PVC.
-        let capacity = capacity_bytes(claim).filter(|bytes| *bytes >= cluster.storage_bytes);
+        let capacity = capacity_bytes(claim).filter(|bytes| *bytes >= cluster.sizes.storage_bytes);
         let rule = capacity.filter(|_| self != Self::Raise).map(|bytes| {
             format!("since Kubernetes 1.32, a storage.size above {} is accepted; ", quantity(bytes))
         });
@@ -89,10 +91,10 @@ pub(super) async fn resize(
     for claim in &children.claims {
         let Some(change) = Change::of(cluster, claim) else { continue };
         // An autoresizer may have raised the request since it was read, so the patch applies only to that version.
-        let annotations = json!({REQUESTED_BYTES: cluster.storage_bytes.to_string()});
+        let annotations = json!({REQUESTED_BYTES: cluster.sizes.storage_bytes.to_string()});
         let metadata =
             json!({"resourceVersion": claim.resource_version(), "annotations": annotations});
-        let size = cluster.size_text(cluster.storage_bytes);
+        let size = cluster.size_text(cluster.sizes.storage_bytes);
         let spec = json!({"resources": {"requests": {"storage": size}}});
         let patch = Patch::Merge(json!({"metadata": metadata, "spec": spec}));
         match claims.patch(&claim.name_any(), &PatchParams::default(), &patch).await {

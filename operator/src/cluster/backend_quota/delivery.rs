@@ -11,12 +11,12 @@
 //! | the members | the hashed quota is |
 //! |---|---|
 //! | get an image before 0.9, lack the mount, or have responded as an older release | the present quota, so a change restarts them |
-//! | all read the file | the one that they already have, so a change restarts nobody |
+//! | all read the file | the one that they already have, so a change restarts no member |
 //!
 //! A template with the mount names its hashed quota in the annotation [`HASHED_QUOTA`]. No crash can separate that record
 //! from the hash, and each pod has a copy, which outlives the StatefulSet.
 //!
-//! The operator of 0.8 hashes the quota of the spec. If that is the hashed one, it restarts nobody, and the file stays as
+//! The operator of 0.8 hashes the quota of the spec. If that is the hashed one, it restarts no member, and the file stays as
 //! it is. Otherwise it restarts the members with the flag and without the mount.
 
 use k8s_openapi::api::core::v1::PodSpec;
@@ -24,14 +24,15 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt as _;
 
-use super::flag_bytes;
 use super::rule::FORMER_DEFAULT_BYTES;
 use crate::api::keys::{HASHED_QUOTA, QUOTA_BY_FLAG};
 use crate::api::v1alpha1::ClusterSpec;
 use crate::cluster::children::Children;
-use crate::values::{Version, quantity, version};
+use crate::cluster::desired::{CONTAINER, may_read_quota_file};
+use crate::values::quantity;
 
-const FIRST_THAT_READS_FILE: Version = (0, 9);
+/// The flag that gives a member its quota, up to the value.
+pub(crate) const FLAG: &str = "--quota-backend-bytes=";
 
 /// The way in which the present members get their quota. The default describes a cluster without pods and a template.
 #[derive(Clone, Debug, Default)]
@@ -76,7 +77,7 @@ impl Delivery {
 
     /// Returns whether the present members and those of the next template all get their quota from the file.
     pub(super) fn is_by_file(&self, spec: &ClusterSpec) -> bool {
-        may_read_file(spec) && !self.needs_flag
+        may_read_quota_file(spec) && !self.needs_flag
     }
 
     /// Returns the quota that the hash of the next template covers. The hash depends on the text, and not only on the size.
@@ -85,7 +86,7 @@ impl Delivery {
             Some(Quantity(text)) => text.clone(),
             None => quantity(bytes),
         };
-        if !may_read_file(spec) {
+        if !may_read_quota_file(spec) {
             explicit_or(quota_bytes)
         } else if self.needs_flag {
             self.with_current_flag(explicit_or(quota_bytes), quota_bytes)
@@ -101,7 +102,7 @@ impl Delivery {
     /// Returns the `usual` text of a quota, unless pods with an outdated flag already have that hashed quota.
     ///
     /// For example, a cluster with an old image named `stable` starts with the flag 819Mi and the hashed quota 2Gi. If its
-    /// quota becomes 2Gi before a member has responded, the usual text would restart nobody. Another text does, and stays
+    /// quota becomes 2Gi before a member has responded, the usual text would restart no member. Another text does, and stays
     /// in use so that the hash does not return.
     fn with_current_flag(&self, usual: String, quota_bytes: u64) -> String {
         let other = format!("{quota_bytes} bytes");
@@ -112,10 +113,10 @@ impl Delivery {
     }
 }
 
-/// Returns whether the next template mounts the file.
-pub(crate) fn may_read_file(spec: &ClusterSpec) -> bool {
-    let release = spec.pods.image.tag.as_deref().and_then(version);
-    release.is_none_or(|release| release >= FIRST_THAT_READS_FILE)
+/// Returns the quota in the flag of a member's pod.
+pub(crate) fn flag_bytes(pod: &PodSpec) -> Option<u64> {
+    let server = pod.containers.iter().find(|container| container.name == CONTAINER)?;
+    server.args.iter().flatten().find_map(|arg| arg.strip_prefix(FLAG)?.parse().ok())
 }
 
 /// Returns a hashed quota as the field of `Config`. The hash has always left out the former default.

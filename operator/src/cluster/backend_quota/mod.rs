@@ -24,29 +24,22 @@ pub(crate) mod rule;
 #[cfg(test)]
 mod tests;
 
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PodSpec};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt as _;
 use quorate_proto::etcdserverpb::StatusResponse;
 use serde::{Deserialize, Serialize};
 
-use self::delivery::Delivery;
-use self::rule::{FORMER_DEFAULT_BYTES, STEP_BYTES, quota_for_volume, volume_for_quota};
+use self::delivery::{Delivery, flag_bytes};
+use self::rule::{FORMER_DEFAULT_BYTES, STEP_BYTES, quota_for_volume};
 use super::children::{Children, capacity_bytes, requested_bytes};
-use super::desired::{CONTAINER, Cluster};
-use super::sizing::report::LiveData;
-use super::sizing::restore::largest_size;
+use super::desired::{Cluster, Provisional};
 use super::state::Observation;
 use crate::api::keys::{CLUSTER_UID_LABEL, MEMBER_ANNOTATION, QUOTA_RECORD, RESTORE};
 use crate::api::v1alpha1::QuorateCluster;
-use crate::conditions::Finding;
+use crate::backup::job::largest_size;
 use crate::values::{bytes, quantity};
-
-/// The flag that gives a member its quota, up to the value.
-pub(crate) const FLAG: &str = "--quota-backend-bytes=";
-/// The end of the name of the ConfigMap with the quota.
-pub(crate) const CONFIG_MAP_SUFFIX: &str = "-backend-quota";
 
 /// The quota that a cluster last had, in bytes. This is the value of the annotation [`QUOTA_RECORD`].
 #[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,13 +48,6 @@ enum Record {
     Derived(u64),
     Explicit(u64),
     Provisional(Provisional),
-}
-
-/// The bounds of a derived quota for data of unknown size, in bytes. The members get `max` meanwhile.
-#[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Provisional {
-    min: u64,
-    max: u64,
 }
 
 impl Provisional {
@@ -206,67 +192,43 @@ fn has_volume(children: &Children) -> bool {
     children.claims.iter().any(|claim| capacity_bytes(claim).is_some())
 }
 
-/// Returns the quota in the flag of a member's pod.
-pub(crate) fn flag_bytes(pod: &PodSpec) -> Option<u64> {
-    let server = pod.containers.iter().find(|container| container.name == CONTAINER)?;
-    server.args.iter().flatten().find_map(|arg| arg.strip_prefix(FLAG)?.parse().ok())
-}
-
 /// Returns the value of [`QUOTA_RECORD`] for the cluster's PVCs, or `None` if they must stay as they are.
 ///
 /// Nothing is recorded until a volume exists, because a user may still correct a mistyped size such as 20Ti. A member that
 /// responds proves a volume too. Its PVC must not get the member's ID without a record, or it would look like a PVC of
 /// release 0.8.
 pub(crate) fn record(cluster: &Cluster, children: &Children, seen: &Observation) -> Option<String> {
-    let record = match (&cluster.spec.config.quota_bytes, cluster.provisional_quota) {
-        (Some(_), _) => Record::Explicit(cluster.quota_bytes),
-        (None, None) => Record::Derived(cluster.quota_bytes),
+    let record = match (&cluster.spec.config.quota_bytes, cluster.quota.provisional) {
+        (Some(_), _) => Record::Explicit(cluster.quota.bytes),
+        (None, None) => Record::Derived(cluster.quota.bytes),
         (None, Some(bounds)) => match measured_bytes(seen) {
             Some(data_bytes) => Record::Derived(bounds.settle(data_bytes)),
             None => Record::Provisional(bounds),
         },
     };
     let is_due = has_volume(children) || !seen.observed.reports.is_empty();
-    (is_due && cluster.quota_bytes > 0).then(|| serde_json::json!(record).to_string())
+    (is_due && cluster.quota.bytes > 0).then(|| serde_json::json!(record).to_string())
 }
 
 /// Returns the size of the data, once it may end a provisional quota.
 ///
 /// The status is no evidence here, because it may still describe the data before a restore. Without a quorum, the only
 /// member that responds may be far behind. And members before release 0.9 would have to restart for the lower quota.
-fn measured_bytes(Observation { observed, without_quota_file, .. }: &Observation) -> Option<u64> {
+fn measured_bytes(Observation { observed, stores, .. }: &Observation) -> Option<u64> {
     let reports = observed.voters().filter_map(|voter| observed.report(voter));
     let data_bytes = reports.map(|report| report.db_size.unsigned_abs()).max();
-    data_bytes.filter(|_| observed.has_quorum && without_quota_file.is_empty())
-}
-
-/// Returns the condition `StorageLimited` for a derived quota that the PVC of a new member cannot hold. That happens after
-/// an autoresizer has grown the volumes beyond the spec, and for large data that was restored onto a small volume.
-pub(crate) fn oversized(cluster: &Cluster, live: LiveData) -> Option<Finding> {
-    // A provisional quota normally ends within seconds, but it lasts as long as the members are older than 0.9.
-    let passing = cluster.provisional_quota.filter(|_| live != LiveData::Unreported);
-    let quota_bytes = passing.map_or(cluster.quota_bytes, |bounds| bounds.min);
-    let is_derived = cluster.spec.config.quota_bytes.is_none() && cluster.storage_bytes > 0;
-    (is_derived && quota_bytes > quota_for_volume(cluster.storage_bytes)).then(|| {
-        let message = format!(
-            "new members get a PVC of {}, which can fill up before the data reaches the quota of {}; raise storage.size to {}",
-            cluster.size_text(cluster.storage_bytes).0,
-            quantity(quota_bytes),
-            quantity(volume_for_quota(quota_bytes))
-        );
-        Finding::yes("QuotaMayNotFit", message)
-    })
+    data_bytes.filter(|_| observed.has_quorum && stores.without_quota_file.is_empty())
 }
 
 /// Describes a raise that the members have not accepted yet. Members before release 0.9 restart for it instead.
 pub(crate) fn waiting_raise(cluster: &Cluster, seen: &Observation) -> Option<String> {
-    let reported = reported_bytes(seen).filter(|reported| *reported < cluster.quota_bytes)?;
-    seen.without_quota_file.is_empty().then(|| {
+    let reported = reported_bytes(seen).filter(|reported| *reported < cluster.quota.bytes)?;
+    seen.stores.without_quota_file.is_empty().then(|| {
         format!(
             "the members still have a quota of {}, because its raise to {} waits until each voter has reported a file \
              system with the room, and their logs name the voter",
             quantity(reported),
-            quantity(cluster.quota_bytes)
+            quantity(cluster.quota.bytes)
         )
     })
 }
@@ -288,7 +250,7 @@ pub(crate) fn for_status(
 ) -> Option<Quantity> {
     let has_run = seen.observed.cluster_id.is_some();
     let known = reported_bytes(seen).or_else(|| bytes(previous.filter(|_| has_run)?));
-    Some(known.unwrap_or(cluster.quota_bytes))
+    Some(known.unwrap_or(cluster.quota.bytes))
         .filter(|quota| *quota > 0)
         .map(|quota| Quantity(quantity(quota)))
 }

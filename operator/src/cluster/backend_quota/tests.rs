@@ -13,6 +13,7 @@ use crate::cluster::decide::bootstrap::Bootstrap;
 use crate::cluster::manifests;
 use crate::cluster::observed::{Id, Member, Report};
 use crate::cluster::prepare::validate::{Limits, validate};
+use crate::cluster::sizing::report::{LiveData, oversized};
 use crate::values::hash;
 
 const MIB: u64 = 1 << 20;
@@ -101,7 +102,7 @@ impl World {
     }
 
     fn cluster(&self) -> Cluster {
-        validate(&self.object, self.children.limits(&self.uid()))
+        validate(&self.object, Limits::of(&self.children, &self.uid()))
     }
 
     fn set_quota(&mut self, quota: Option<&str>) {
@@ -132,7 +133,7 @@ impl World {
     fn grow(&mut self, size: &str) {
         self.object.spec.storage.size.0 = size.to_owned();
         (0..self.children.claims.len()).for_each(|at| self.resize(at, size, size));
-        let claim = manifests::claim(&self.cluster(), "data", self.cluster().storage_bytes);
+        let claim = manifests::claim(&self.cluster(), "data", self.cluster().sizes.storage_bytes);
         if let Some(set) = &mut self.children.set {
             set.spec.volume_claim_templates = Some(vec![claim]);
         }
@@ -199,7 +200,7 @@ impl World {
                 is_full: false,
             };
             seen.observed.reports.insert(ordinal, report);
-            seen.without_quota_file.extend(Self::is_old(pod).then_some(ordinal));
+            seen.stores.without_quota_file.extend(Self::is_old(pod).then_some(ordinal));
         }
         seen
     }
@@ -251,7 +252,7 @@ impl World {
     /// Settles, and returns the quota of the members, who must all have the same.
     fn quota(&mut self) -> u64 {
         self.settle();
-        let expected = self.cluster().quota_bytes;
+        let expected = self.cluster().quota.bytes;
         for pod in &self.children.pods {
             let spec = pod.spec.as_ref().unwrap();
             let mounts_file = json!(spec.volumes).to_string().contains("demo-backend-quota");
@@ -294,10 +295,14 @@ fn replacing_the_only_small_volume_raises_nothing() {
 fn mistyped_size_is_forgotten_while_no_volume_exists() {
     let mut world = World::new("0.9.0", "20Ti");
     let cluster = world.cluster();
-    world.children.claims.push(manifests::claim(&cluster, "data-demo-0", cluster.storage_bytes));
+    world.children.claims.push(manifests::claim(
+        &cluster,
+        "data-demo-0",
+        cluster.sizes.storage_bytes,
+    ));
     assert_eq!(record(&world.cluster(), &world.children, &Observation::default()), None);
     world.object.spec.storage.size.0 = "20Gi".to_owned();
-    assert_eq!(world.cluster().quota_bytes, 4 * GIB);
+    assert_eq!(world.cluster().quota.bytes, 4 * GIB);
 }
 
 #[test]
@@ -497,8 +502,8 @@ fn restore_in_place_keeps_the_derived_quota() {
             ..Children::default()
         };
         let cluster = world.cluster();
-        assert_eq!(cluster.quota_bytes, first);
-        assert_eq!(cluster.provisional_quota.map_or(first, |bounds| bounds.settle(0)), lasting);
+        assert_eq!(cluster.quota.bytes, first);
+        assert_eq!(cluster.quota.provisional.map_or(first, |bounds| bounds.settle(0)), lasting);
     }
 }
 
@@ -512,7 +517,7 @@ fn start_from_newest_keeps_the_former_default_unless_it_is_empty() {
         let reported = Some(BootstrapStatus { phase, source, revision, ..Default::default() });
         let mut limits = Limits::default();
         limits.quota.is_restored = Bootstrap { reported, ..Default::default() }.may_have_restored();
-        assert_eq!(validate(&World::new("0.9.0", "1Gi").object, limits).quota_bytes, expected);
+        assert_eq!(validate(&World::new("0.9.0", "1Gi").object, limits).quota.bytes, expected);
     }
 }
 
@@ -556,7 +561,7 @@ fn derived_quota_never_falls_and_restarts_no_new_member() {
                 }
             }
             for _ in 0..rng.u8(1..4) {
-                let quota = world.cluster().quota_bytes;
+                let quota = world.cluster().quota.bytes;
                 assert!(quota >= highest, "seed {seed}: {quota} after {highest}");
                 assert!(quota <= quota_for_volume(volume_gib * GIB), "seed {seed}: {quota}");
                 highest = quota;

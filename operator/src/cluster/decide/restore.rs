@@ -514,10 +514,10 @@ fn is_overdue(pod: &Pod, now: Timestamp) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::inventory::Shortage;
     use crate::cluster::manifests::tests::object;
     use crate::cluster::observed::{Claim, Disk, Set};
     use crate::cluster::prepare::validate::{Limits, validate};
-    use crate::cluster::sizing::restore::Shortage;
     use crate::cluster::sizing::tests::growing;
     use crate::values::hash;
 

@@ -227,7 +227,7 @@ impl Executor<'_> {
         let first = self.children.claims.iter().find(|claim| {
             claim.name_any() == name
                 && claim.labels().get(CLUSTER_UID_LABEL) == Some(&self.cluster.uid)
-                && granted_bytes(claim) < Some(self.cluster.restore_bytes)
+                && granted_bytes(claim) < Some(self.cluster.sizes.restore_bytes)
         });
         match first
             .and_then(PersistentVolumeClaim::uid)

@@ -88,8 +88,11 @@ pub(crate) fn staged(
     request: &str,
     min_revision: i64,
 ) -> PersistentVolumeClaim {
-    let mut claim =
-        manifests::claim(cluster, &name(generation, &cluster.pod_name(0)), cluster.restore_bytes);
+    let mut claim = manifests::claim(
+        cluster,
+        &name(generation, &cluster.pod_name(0)),
+        cluster.sizes.restore_bytes,
+    );
     claim.metadata.owner_references = cluster.metadata("").owner_references;
     claim.labels_mut().insert(STAGED.to_owned(), "true".to_owned());
     claim.annotations_mut().insert(RESTORE.to_owned(), request.to_owned());

@@ -23,9 +23,8 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
 use self::tls::secure;
-use super::backend_quota::delivery::may_read_file;
 use super::decide::evidence::evictions_max;
-use super::desired::{Cluster, Ports, map};
+use super::desired::{Cluster, Ports, map, may_read_quota_file};
 use super::inventory::{Generation, template_name};
 use super::observed::{Id, Ordinal};
 use crate::api::keys::{
@@ -149,7 +148,7 @@ pub(crate) fn quota_file(cluster: &Cluster, text: &str) -> Value {
 }
 
 pub(crate) fn backend_quota_file(cluster: &Cluster) -> Value {
-    let text = format!("{}\n", cluster.quota_bytes);
+    let text = format!("{}\n", cluster.quota.bytes);
     json!(config_map(cluster, &cluster.backend_quota_name(), (BACKEND_QUOTA_FILE, &text)))
 }
 
@@ -174,7 +173,7 @@ pub(crate) fn claim(cluster: &Cluster, name: &str, size_bytes: u64) -> Persisten
 
 /// Returns the PVC of the first member. The operator creates it before the pod if a backup is restored to it.
 pub(crate) fn first_claim(cluster: &Cluster) -> Value {
-    let mut claim = claim(cluster, &cluster.claim_name(0), cluster.restore_bytes);
+    let mut claim = claim(cluster, &cluster.claim_name(0), cluster.sizes.restore_bytes);
     claim.metadata.namespace = Some(cluster.namespace.clone());
     json!(claim)
 }
@@ -195,7 +194,7 @@ pub(crate) fn stateful_set(cluster: &Cluster, replicas: u32, generation: Generat
         volume_claim_templates: Some(vec![claim(
             cluster,
             &template_name(generation),
-            cluster.storage_bytes,
+            cluster.sizes.storage_bytes,
         )]),
         ..Default::default()
     };
@@ -211,8 +210,8 @@ pub(crate) fn template(cluster: &Cluster, generation: Generation) -> PodTemplate
     let tls = cluster.ports.labels().into_iter();
     labels.extend(tls.filter_map(|(key, value)| Some((key.to_owned(), value?.to_owned()))));
     let mut annotations = settings.pod_template.annotations.clone();
-    if may_read_file(&cluster.spec) {
-        annotations.insert(HASHED_QUOTA.to_owned(), cluster.hashed_quota.clone());
+    if may_read_quota_file(&cluster.spec) {
+        annotations.insert(HASHED_QUOTA.to_owned(), cluster.quota.hashed.clone());
     }
     let metadata =
         ObjectMeta { labels: Some(labels), annotations: Some(annotations), ..Default::default() };
@@ -273,7 +272,7 @@ fn start_volume(cluster: &Cluster) -> Volume {
         sources.push(one_file(quotas_name(&cluster.name), QUOTA_FILE));
     }
     // The hash does not cover the other sources either.
-    if may_read_file(&cluster.spec) {
+    if may_read_quota_file(&cluster.spec) {
         sources.push(one_file(cluster.backend_quota_name(), BACKEND_QUOTA_FILE));
     }
     if release.is_none_or(|release| release >= FIRST_THAT_MOVES_CLIENTS) {

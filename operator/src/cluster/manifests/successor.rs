@@ -15,7 +15,7 @@ use crate::values::hash;
 
 fn purpose(cluster: &Cluster) -> String {
     let common = &cluster.spec.common_metadata;
-    let purpose = format!("{} {}", cluster.storage_bytes, cluster.uid);
+    let purpose = format!("{} {}", cluster.sizes.storage_bytes, cluster.uid);
     if common.is_empty() { purpose } else { format!("{purpose} {}", hash(&json!(common))) }
 }
 
@@ -24,7 +24,7 @@ pub(crate) fn is_outdated(cluster: &Cluster, children: &Children) -> bool {
     let Some((set, claim)) = children.set.as_ref().zip(children.claim_template()) else {
         return false;
     };
-    let is_matching = requested_bytes(claim) == Some(cluster.storage_bytes)
+    let is_matching = requested_bytes(claim) == Some(cluster.sizes.storage_bytes)
         && claim.labels().get(CLUSTER_UID_LABEL) == Some(&cluster.uid)
         && cluster.spec.common_metadata.patch(&claim.metadata).is_none();
     let is_stale = !is_matching && set.annotations().get(PURPOSE) != Some(&purpose(cluster));
@@ -48,7 +48,7 @@ pub(crate) fn successor(cluster: &Cluster, old: &StatefulSet) -> StatefulSet {
     let metadata = ObjectMeta { labels, annotations, ..cluster.metadata(&cluster.name) };
     let mut new = StatefulSet { metadata, spec: old.spec.clone(), status: None };
     let template = template_name(generation_of_set(old));
-    let claim = manifests::claim(cluster, &template, cluster.storage_bytes);
+    let claim = manifests::claim(cluster, &template, cluster.sizes.storage_bytes);
     new.spec.volume_claim_templates = Some(vec![cluster.spec.common_metadata.added_to(&claim)]);
     new.annotations_mut().insert(PURPOSE.to_owned(), purpose(cluster));
     if has_other_class(cluster, old) {

@@ -72,13 +72,13 @@ async fn status(client: Result<MemberClient, String>) -> Reply {
 }
 
 fn note(seen: &mut Observation, ordinal: Ordinal, reply: Reply) {
-    let Observation { replies, compressed, without_quota_file, .. } = seen;
+    let Observation { replies, stores, .. } = seen;
     match reply {
         Ok(MemberReply { status, is_compressed, reads_quota_file, live_bytes }) => {
-            seen.live_bytes.extend(live_bytes.map(|bytes| (ordinal, bytes)));
+            stores.live_bytes.extend(live_bytes.map(|bytes| (ordinal, bytes)));
             replies.statuses.insert(ordinal, status);
-            without_quota_file.extend((!reads_quota_file).then_some(ordinal));
-            compressed.extend(is_compressed.then_some(ordinal));
+            stores.without_quota_file.extend((!reads_quota_file).then_some(ordinal));
+            stores.compressed.extend(is_compressed.then_some(ordinal));
         }
         Err(refusal) => replies.refusals.extend(refusal.map(|refusal| (ordinal, refusal))),
     }

@@ -13,7 +13,6 @@ use crate::cluster::desired::Cluster;
 use crate::cluster::inventory::{Job, Replacement, Request, Role, Source};
 use crate::cluster::manifests::jobs;
 use crate::cluster::observed::{Id, Restore};
-use crate::cluster::sizing::restore::Shortage;
 use crate::cluster::state::{Observation, Start, Subject};
 use crate::job_state::End;
 use crate::objects::belongs_to;
@@ -104,7 +103,7 @@ async fn read_job(
         return Ok(None);
     };
     let outcome = Outcome::of(client, &job).await?;
-    let shortage = Shortage::of(&job, &outcome);
+    let shortage = outcome.shortage(&job);
     let Outcome { state, end, message, remark, success, .. } = outcome;
     start.exhausted_job = state.is_exhausted.then(|| job.clone());
     let message = remark.or(message);

@@ -23,7 +23,7 @@ use crate::cluster::decide::gate::{Cause, Withheld};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::jobs;
 use crate::cluster::observed::{Observed, Restore};
-use crate::cluster::sizing::restore::{Remedy, Shortage};
+use crate::cluster::sizing::restore::Remedy;
 use crate::cluster::state::{Start, Subject};
 use crate::job_state::{End, end_of};
 use crate::objects::{Find as _, belongs_to};
@@ -160,7 +160,7 @@ async fn read_attempt(
     let setting = setting(cluster, start.newest.as_ref(), choice);
     if let Some(job) = job {
         let outcome = Outcome::of(client, &job).await?;
-        let shortage = Shortage::of(&job, &outcome);
+        let shortage = outcome.shortage(&job);
         let mut state = state_of(&job, outcome);
         let Some(target) = job.annotations().get(SEARCHED) else {
             let works = match state {
@@ -178,10 +178,10 @@ async fn read_attempt(
             (AttemptState::Stuck(obstacle), _) => start.obstacle = Some(obstacle.clone()),
             (AttemptState::Succeeded(it), _) => start.has_auth = jobs::proves_auth(Some(it)),
             (AttemptState::Failed(..), Some(Remedy::Wait(advice))) => {
-                size_advice = Some(advice.clone())
+                size_advice = Some(advice.clone());
             }
             (AttemptState::Failed(..), Some(Remedy::Record { .. })) => {
-                state = AttemptState::Running
+                state = AttemptState::Running;
             }
             _ => {}
         }
@@ -228,7 +228,7 @@ async fn read_from_backup(
     // A PVC without a Job may be left from an attempt that was interrupted before it created the Job.
     let Some(job) = job else { return usable_restore(client, cluster).await };
     let outcome = Outcome::of(client, &job).await?;
-    start.shortage = Shortage::of(&job, &outcome);
+    start.shortage = outcome.shortage(&job);
     let Outcome { state, message, remark, success, .. } = outcome;
     start.exhausted_job = state.is_exhausted.then(|| job.clone());
     let key = cluster.spec.bootstrap.from_backup.as_ref().and_then(FromBackup::encryption);

@@ -11,7 +11,7 @@ pub mod validate;
 
 use kube::ResourceExt as _;
 
-use self::validate::validate;
+use self::validate::{Limits, validate};
 use super::children::Children;
 use super::state::Subject;
 use crate::api::v1alpha1::QuorateCluster;
@@ -30,7 +30,7 @@ pub(crate) async fn prepare(
     let mut object = defaults::keep(context, object, &mut children, has_fixed_user).await?;
     defaults::add_domain(&mut object);
     adopt::add_request_of_copy(&mut object, &children);
-    let cluster = validate(&object, children.limits(&object.uid().unwrap_or_default()));
+    let cluster = validate(&object, Limits::of(&children, &object.uid().unwrap_or_default()));
     let has_changed = adopt::adopt(&context.client, &cluster, &children).await?;
     Ok((!has_changed).then_some(Subject { object, children, cluster }))
 }

@@ -12,11 +12,13 @@ use crate::api::keys::{ADOPT_CLAIMS, RECOVER_QUORUM, REPLACE_MEMBER, RESTART, RO
 use crate::api::v1alpha1::{
     ClientService, ClusterSpec, CompactionMode, Config, ConfigSwitches, PodSettings, QuorateCluster,
 };
-use crate::cluster::backend_quota::{self, QuotaFacts, delivery};
-use crate::cluster::desired::{Cluster, DesiredMembers, Ports};
+use crate::cluster::backend_quota::{QuotaFacts, delivery};
+use crate::cluster::children::{Children, granted_bytes};
+use crate::cluster::decide::evidence;
+use crate::cluster::desired::{BackendQuota, Cluster, DesiredMembers, Ports};
 use crate::cluster::observed::Id;
 use crate::cluster::secure::settings;
-use crate::cluster::sizing::{self, Sizes};
+use crate::cluster::sizing;
 use crate::cluster::switches;
 use crate::pods::pod_error;
 use crate::values::{Version, duration, hash, refuse_version};
@@ -29,18 +31,31 @@ const HEARTBEATS_PER_ELECTION_MIN: u32 = 5;
 pub struct Limits {
     /// The size of the largest PVC.
     pub claims_bytes_max: u64,
-    /// The size that all bound PVCs have, whoever has requested it.
+    /// The size that all bound PVCs have, even if an autoresizer has requested it.
     pub claims_bytes_min: u64,
     /// The lowest version that the members last ran, which is the version of the cluster.
     pub version: Option<Version>,
     pub(crate) quota: QuotaFacts,
 }
 
+impl Limits {
+    /// Returns the limits that the existing PVCs put on the spec: their size, the version that last ran on them, and
+    /// their quota. `uid` is that of the cluster object.
+    pub(crate) fn of(children: &Children, uid: &str) -> Self {
+        Self {
+            claims_bytes_max: children.claims_bytes_max(uid),
+            claims_bytes_min: children.claims.iter().filter_map(granted_bytes).min().unwrap_or(0),
+            version: evidence::cluster_version(children.observed_claims(uid).values()),
+            quota: QuotaFacts::of(children, uid),
+        }
+    }
+}
+
 /// Reads the spec and the annotations.
 pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
     let spec = &object.spec;
     let mut validation_errors = Vec::new();
-    let Sizes { storage_bytes, storage_bytes_max, restore_bytes } = sizing::choose(object, &limits)
+    let sizes = sizing::choose(object, limits.claims_bytes_min, limits.claims_bytes_max)
         .inspect_err(|error| validation_errors.push(error.clone()))
         .unwrap_or_default();
     let tag = spec.pods.image.tag.as_deref().unwrap_or_default();
@@ -54,7 +69,7 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
     validation_errors.extend(switches::errors(spec));
     let defaults = object.recorded_defaults().config;
     let Limits { quota, .. } = limits;
-    let (quota_bytes, provisional_quota) = quota.choose(object, storage_bytes);
+    let (quota_bytes, provisional) = quota.choose(object, sizes.storage_bytes);
     let hashed_quota = quota.delivery.hashed_quota(spec, quota_bytes);
     let flag_bytes = quota.next_flag_bytes(object, quota_bytes);
     let flags = flags(&spec.config, flag_bytes).unwrap_or_else(|error| {
@@ -86,12 +101,8 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         spec: spec.clone(),
         flags,
         switches: switches::turned_on(spec, defaults),
-        quota_bytes,
-        provisional_quota,
-        hashed_quota,
-        storage_bytes,
-        storage_bytes_max,
-        restore_bytes,
+        quota: BackendQuota { bytes: quota_bytes, provisional, hashed: hashed_quota },
+        sizes,
         desired,
         adopts: annotation(ADOPT_CLAIMS),
         validation_errors,
@@ -151,7 +162,7 @@ fn flags(config: &Config, quota_bytes: u64) -> Result<Vec<String>, String> {
     }
     let level = json!(config.log_level);
     Ok(vec![
-        format!("{}{quota_bytes}", backend_quota::FLAG),
+        format!("{}{quota_bytes}", delivery::FLAG),
         format!("--auto-compaction-mode={mode}"),
         format!("--auto-compaction-retention={}", compaction.retention),
         format!("--heartbeat-interval={}", heartbeat.as_millis()),

@@ -25,7 +25,7 @@ use self::rules::{QuotaReply, Unenforced};
 use super::apply::objects::{annotate_pod, apply_child};
 use super::children::Children;
 use super::desired::Cluster;
-use super::prepare::validate::validate;
+use super::prepare::validate::{Limits, validate};
 use super::secure::Security;
 use super::state::Subject;
 use super::{manifests, observe};
@@ -67,7 +67,7 @@ pub(crate) async fn reconcile_pass(pass: &Pass, key: &Key, uid: &str) -> kube::R
         return Ok(Next::Poll(REFRESH_INTERVAL));
     };
     let children = observe::children(client, &object).await?;
-    let cluster = validate(&object, children.limits(&object.uid().unwrap_or_default()));
+    let cluster = validate(&object, Limits::of(&children, &object.uid().unwrap_or_default()));
 
     // Apply: write the file, and have the kubelets deliver it.
     let entries = rules::entries(&quotas);

@@ -47,7 +47,7 @@ use super::children::Children;
 use super::desired::Cluster;
 use super::idle::Idle;
 use super::observed::{Ordinal, Pod};
-use super::prepare::validate::validate;
+use super::prepare::validate::{Limits, validate};
 use super::replies::Replies;
 use super::state::{Observation, Subject};
 use crate::api::keys::ROTATE_CA;
@@ -244,7 +244,7 @@ impl Security {
         if seen.start.has_auth {
             self.switches.admit_passwords(spec);
         }
-        let mut limits = children.limits(&cluster.uid);
+        let mut limits = Limits::of(children, &cluster.uid);
         limits.version = limits.version.map(|ran| settings::data_version(spec, ran, level));
         limits.quota.is_restored |= seen.start.bootstrap.may_have_restored();
         let mut settled = validate(object, limits);
@@ -311,7 +311,7 @@ impl Security {
         is_done.then_some(Idle {
             clients,
             statuses: seen.replies.statuses,
-            compressed: seen.compressed,
+            compressed: seen.stores.compressed,
             members: seen.replies.members,
             slow_disks: seen.slow_disks.ratings,
             auth_revision: self.auth_revision,

@@ -15,7 +15,7 @@
 //!
 //! # Why this is safe
 //!
-//! - **No request exceeds the spec.** Each size is cut to [`Cluster::storage_bytes_max`] where it is used, whatever the
+//! - **No request exceeds the spec.** Each size is cut to [`Sizes::storage_bytes_max`] where it is used, whatever the
 //!   status or a Job says.
 //! - **A growth happens once.** The size follows from the amount of data, and not from the number of reconciles. So a
 //!   restart of the operator, or an expansion that takes hours, doubles nothing a second time.
@@ -29,33 +29,29 @@ pub(crate) mod tests;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::backend_quota::rule::{QUOTAS_PER_VOLUME, quota_for_volume};
-use super::desired::Cluster;
-use super::prepare::validate::Limits;
+use super::desired::{Cluster, Sizes};
 use crate::api::v1alpha1::{QuorateCluster, Storage};
 use crate::values::{bytes, quantity};
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// The sizes that become the fields of the same names in [`Cluster`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Sizes {
-    pub(crate) storage_bytes: u64,
-    pub(crate) storage_bytes_max: u64,
-    pub(crate) restore_bytes: u64,
-}
-
-/// Returns the sizes that follow from the spec, the existing PVCs, and the records in the status.
+/// Returns the sizes that follow from the spec, the existing PVCs, and the records in the status. The two
+/// parameters in bytes are the fields of the same names in `validate::Limits`.
 ///
 /// # Errors
 /// The validation error of `storage.size` or `storage.maxSize`.
-pub(crate) fn choose(object: &QuorateCluster, limits: &Limits) -> Result<Sizes, String> {
-    let (min_bytes, max_bytes) = bounds(&object.spec.storage, limits.claims_bytes_max)?;
+pub(crate) fn choose(
+    object: &QuorateCluster,
+    claims_bytes_min: u64,
+    claims_bytes_max: u64,
+) -> Result<Sizes, String> {
+    let (min_bytes, max_bytes) = bounds(&object.spec.storage, claims_bytes_max)?;
     let recorded = object.status.as_ref().and_then(|status| status.storage.as_ref());
     let grown_bytes = recorded.and_then(|record| bytes(record.grown_to.as_ref()?));
     let backup_bytes = recorded.and_then(|record| bytes(record.restore_size.as_ref()?));
     // An autoresizer may have grown all PVCs, and the quota with them. A new member then needs their size too.
-    let reached_bytes = limits.claims_bytes_max.max(limits.claims_bytes_min);
+    let reached_bytes = claims_bytes_max.max(claims_bytes_min);
     let storage_bytes = reached_bytes.max(grown_bytes.unwrap_or(0)).clamp(min_bytes, max_bytes);
     Ok(Sizes {
         storage_bytes,
@@ -106,7 +102,7 @@ impl Cluster {
     }
 
     fn explicit_quota_bytes(&self) -> Option<u64> {
-        self.spec.config.quota_bytes.is_some().then_some(self.quota_bytes)
+        self.spec.config.quota_bytes.is_some().then_some(self.quota.bytes)
     }
 
     /// Returns the size at which the growth ends. A volume that holds an explicit quota gains nothing by growing.
@@ -114,7 +110,7 @@ impl Cluster {
         let useful_bytes = self
             .explicit_quota_bytes()
             .map_or(u64::MAX, |quota| quota.saturating_mul(QUOTAS_PER_VOLUME));
-        self.storage_bytes_max.min(useful_bytes)
+        self.sizes.storage_bytes_max.min(useful_bytes)
     }
 
     /// Doubles a size until this live data is below its mark, as far as the spec allows.
@@ -123,13 +119,5 @@ impl Cluster {
             size_bytes = doubled(size_bytes).min(self.final_bytes());
         }
         size_bytes
-    }
-
-    /// Returns a size for a PVC or a message, in the spec's own words if the spec has that size.
-    pub(crate) fn size_text(&self, size_bytes: u64) -> Quantity {
-        let Storage { size, max_size, .. } = &self.spec.storage;
-        let mut written = [size].into_iter().chain(max_size);
-        let same = written.find(|text| bytes(text) == Some(size_bytes));
-        same.cloned().unwrap_or_else(|| Quantity(quantity(size_bytes)))
     }
 }

@@ -8,7 +8,7 @@
 //! | `ExpansionLate` | a volume lacks its size, or a member the quota of that size, after [`LATE_AFTER`], or the data gets near its quota first | it has grown |
 //! | `MaxSizeReached` | the live data needs a growth beyond `storage.maxSize` | the spec allows more, or data is deleted |
 //! | `QuotaIsFixed` | the live data needs more than `config.quotaBytes` | the same |
-//! | `QuotaMayNotFit` | a derived quota is [too large](backend_quota::oversized) for a new PVC | `storage.size` is raised |
+//! | `QuotaMayNotFit` | a derived quota is [too large](oversized) for a new PVC | `storage.size` is raised |
 //! | `OldImage` | the members do not report their live data | they do |
 
 use std::ops::Range;
@@ -19,13 +19,15 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
 
-use super::restore::{Remedy, Shortage};
+use super::restore::Remedy;
 use super::{MIB, growth_mark};
 use crate::api::keys::{CLUSTER_UID_LABEL, REQUESTED_BYTES};
 use crate::api::v1alpha1::{ClusterStatus, StorageStatus};
-use crate::cluster::backend_quota::{self, rule::quota_for_volume};
+use crate::cluster::backend_quota;
+use crate::cluster::backend_quota::rule::{quota_for_volume, volume_for_quota};
 use crate::cluster::children::{Children, capacity_bytes, granted_bytes, requested_bytes};
 use crate::cluster::desired::Cluster;
+use crate::cluster::inventory::Shortage;
 use crate::cluster::state::{Observation, Subject};
 use crate::conditions::Finding;
 use crate::values::{bytes, quantity};
@@ -44,7 +46,7 @@ pub(super) const LATE_AFTER: SignedDuration = SignedDuration::from_mins(10);
 const RETRY_PAUSES: Range<SignedDuration> =
     SignedDuration::from_mins(1)..SignedDuration::from_mins(10);
 
-/// What the members say about the data that no compaction can free.
+/// The amount of data that no compaction can free, as the members report it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LiveData {
     /// No member has responded.
@@ -56,9 +58,9 @@ pub(crate) enum LiveData {
 
 impl LiveData {
     /// Only listed members count, because a process of another cluster may have got the address of a dead pod.
-    fn of(Observation { observed, live_bytes, .. }: &Observation) -> Self {
+    fn of(Observation { observed, stores, .. }: &Observation) -> Self {
         let responding = observed.members.iter().filter(|member| observed.report(member).is_some());
-        match responding.map(|member| live_bytes.get(&member.ordinal?)).max() {
+        match responding.map(|member| stores.live_bytes.get(&member.ordinal?)).max() {
             None => Self::Unknown,
             Some(None) => Self::Unreported,
             Some(Some(bytes)) => Self::Bytes(*bytes),
@@ -108,16 +110,18 @@ impl<'a> Volumes<'a> {
     pub(crate) fn record(&self, restore: RestoreNeed) -> Option<StorageStatus> {
         let Self { cluster, status, .. } = *self;
         let old = status.storage.as_ref();
-        if cluster.storage_bytes == 0 {
+        if cluster.sizes.storage_bytes == 0 {
             return old.cloned();
         }
         let needed_bytes = match self.live {
-            LiveData::Bytes(live_bytes) => cluster.size_for(cluster.storage_bytes, live_bytes),
-            LiveData::Unknown | LiveData::Unreported => cluster.storage_bytes,
+            LiveData::Bytes(live_bytes) => {
+                cluster.size_for(cluster.sizes.storage_bytes, live_bytes)
+            }
+            LiveData::Unknown | LiveData::Unreported => cluster.sizes.storage_bytes,
         };
         // Only a growth is recorded. A size from the spec may be mistyped, and must come down with its correction.
         let earlier_bytes = old.and_then(|old| bytes(old.grown_to.as_ref()?));
-        let grown_bytes = (needed_bytes > cluster.storage_bytes).then_some(needed_bytes);
+        let grown_bytes = (needed_bytes > cluster.sizes.storage_bytes).then_some(needed_bytes);
         let grown_bytes = grown_bytes.or(earlier_bytes).filter(|_| cluster.has_max_size());
         let restore_size = match restore.shortage.map(|shortage| shortage.remedy(cluster)) {
             Some(Remedy::Record { size_bytes }) => Some(cluster.size_text(size_bytes)),
@@ -126,7 +130,7 @@ impl<'a> Volumes<'a> {
         Some(StorageStatus {
             size: cluster.size_text(needed_bytes),
             grown_to: grown_bytes
-                .map(|bytes| cluster.size_text(bytes.min(cluster.storage_bytes_max))),
+                .map(|bytes| cluster.size_text(bytes.min(cluster.sizes.storage_bytes_max))),
             restore_size,
             expanding_since: self.quota_before_growth().map(|_| Time(self.expanding_since())),
         })
@@ -151,8 +155,9 @@ impl<'a> Volumes<'a> {
                 && claim.metadata.deletion_timestamp.is_none();
             // A provisioner may have given a new PVC a little less than its request. That is no expansion.
             let is_raised = claim.annotations().contains_key(REQUESTED_BYTES)
-                || requested_bytes(claim) < Some(cluster.storage_bytes);
-            let is_small = granted_bytes(claim).is_some_and(|bytes| bytes < cluster.storage_bytes);
+                || requested_bytes(claim) < Some(cluster.sizes.storage_bytes);
+            let is_small =
+                granted_bytes(claim).is_some_and(|bytes| bytes < cluster.sizes.storage_bytes);
             is_kept && is_raised && is_small && !cluster.desired.hibernated
         })
     }
@@ -164,7 +169,7 @@ impl<'a> Volumes<'a> {
         let cluster = self.cluster;
         let is_derived = cluster.explicit_quota_bytes().is_none() && !cluster.desired.hibernated;
         let held_back =
-            self.enforced_quota_bytes.filter(|bytes| is_derived && *bytes < cluster.quota_bytes);
+            self.enforced_quota_bytes.filter(|bytes| is_derived && *bytes < cluster.quota.bytes);
         self.unexpanded().filter_map(granted_bytes).map(quota_for_volume).chain(held_back).min()
     }
 
@@ -186,7 +191,7 @@ impl<'a> Volumes<'a> {
             let message = format!(
                 "the PVCs allow a quota of {}, but a member has kept {} since {since}; check that each file system has \
                  the size of its PVC, and that all members run",
-                quantity(self.cluster.quota_bytes),
+                quantity(self.cluster.quota.bytes),
                 quantity(quota_bytes)
             );
             return Some(Finding::yes(LATE, message));
@@ -195,7 +200,7 @@ impl<'a> Volumes<'a> {
         let message = format!(
             "{name} has {}, and has waited since {since} to grow to {}{}; see `kubectl -n {} describe pvc {name}`",
             quantity(capacity_bytes(claim)?),
-            self.cluster.size_text(self.cluster.storage_bytes).0,
+            self.cluster.size_text(self.cluster.sizes.storage_bytes).0,
             driver_remark(claim),
             self.cluster.namespace
         );
@@ -238,13 +243,13 @@ impl<'a> Volumes<'a> {
     /// Returns the largest quota that a growing cluster can reach, and the reason that it reports near that quota.
     fn final_quota(&self) -> Option<(&'static str, u64)> {
         let cluster = self.cluster;
-        if !cluster.has_max_size() || cluster.storage_bytes == 0 {
+        if !cluster.has_max_size() || cluster.sizes.storage_bytes == 0 {
             return None;
         }
         // An autoresizer may have taken all volumes beyond the spec.
         let smallest_bytes = self.children.claims.iter().filter_map(granted_bytes).min();
         let of_volume =
-            quota_for_volume(cluster.storage_bytes_max.max(smallest_bytes.unwrap_or(0)));
+            quota_for_volume(cluster.sizes.storage_bytes_max.max(smallest_bytes.unwrap_or(0)));
         Some(match cluster.explicit_quota_bytes() {
             Some(explicit_bytes) if explicit_bytes < of_volume => (QUOTA_IS_FIXED, explicit_bytes),
             _ => (MAX_SIZE_REACHED, of_volume),
@@ -272,7 +277,7 @@ impl<'a> Volumes<'a> {
     /// with this range, so watching the data costs no request to the API server.
     pub(crate) fn calm_live_bytes(&self) -> Range<u64> {
         let LiveData::Bytes(live_bytes) = self.live else { return 0..u64::MAX };
-        let size_bytes = self.cluster.storage_bytes;
+        let size_bytes = self.cluster.sizes.storage_bytes;
         let growth = (size_bytes < self.cluster.final_bytes()).then(|| growth_mark(size_bytes));
         let marks = [growth, self.urgent_mark(), self.final_mark()];
         let starts = || marks.iter().flatten().map(|mark_bytes| mark_bytes + 1);
@@ -290,6 +295,24 @@ impl<'a> Volumes<'a> {
         };
         Duration::try_from(pause).ok()
     }
+}
+
+/// Returns the condition [`STORAGE_LIMITED`] for a derived quota that the PVC of a new member cannot hold. That happens after
+/// an autoresizer has grown the volumes beyond the spec, and for large data that was restored onto a small volume.
+pub(crate) fn oversized(cluster: &Cluster, live: LiveData) -> Option<Finding> {
+    // A provisional quota normally ends within seconds, but it lasts as long as the members are older than 0.9.
+    let passing = cluster.quota.provisional.filter(|_| live != LiveData::Unreported);
+    let quota_bytes = passing.map_or(cluster.quota.bytes, |bounds| bounds.min);
+    let is_derived = cluster.spec.config.quota_bytes.is_none() && cluster.sizes.storage_bytes > 0;
+    (is_derived && quota_bytes > quota_for_volume(cluster.sizes.storage_bytes)).then(|| {
+        let message = format!(
+            "new members get a PVC of {}, which can fill up before the data reaches the quota of {}; raise storage.size to {}",
+            cluster.size_text(cluster.sizes.storage_bytes).0,
+            quantity(quota_bytes),
+            quantity(volume_for_quota(quota_bytes))
+        );
+        Finding::yes("QuotaMayNotFit", message)
+    })
 }
 
 /// Describes an expansion that the storage driver has given up.

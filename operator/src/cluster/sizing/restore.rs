@@ -7,31 +7,18 @@
 //!
 //! A new PVC is better than an expansion here: it works with any StorageClass, and a cloud allows it at any time.
 
-use k8s_openapi::api::batch::v1::{Job, JobSpec};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use quorate_proto::jobs::{DATA_BYTES_MAX_VARIABLE, Fault};
+use k8s_openapi::api::batch::v1::JobSpec;
+use quorate_proto::jobs::DATA_BYTES_MAX_VARIABLE;
 
 use super::{MIB, doubled};
 use crate::api::keys::REQUESTED_BYTES;
-use crate::api::v1alpha1::QuorateCluster;
-use crate::backup::{Outcome, job};
+use crate::backup::job;
 use crate::cluster::backend_quota::rule::{
     FORMER_DEFAULT_BYTES, quota_for_volume, volume_for_quota,
 };
 use crate::cluster::desired::Cluster;
-use crate::cluster::manifests::DATA;
-use crate::values::{Version, quantity, version};
-
-const FIRST_WITH_LIMIT: Version = (0, 9);
-
-/// The reason why a backup did not fit the PVC of a restore Job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shortage {
-    /// The backup has this much data, which is more than the Job was allowed.
-    Quota { data_bytes: u64 },
-    /// A volume of this size was full before the Job knew how large the data is, or before it had written all of it.
-    Disk { volume_bytes: u64 },
-}
+use crate::cluster::inventory::Shortage;
+use crate::values::quantity;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Remedy {
@@ -41,18 +28,6 @@ pub(crate) enum Remedy {
     Record { size_bytes: u64 },
     /// Only a change of the spec helps. The text names that change.
     Wait(String),
-}
-
-/// Returns the size up to which the operator replaces the PVC of a restore. A Job before release 0.9 ignores its limit, and
-/// reports no shortage, so its PVC never grows.
-pub(crate) fn largest_size(object: &QuorateCluster) -> &Quantity {
-    let release = object.image().tag.as_deref().and_then(version);
-    let storage = &object.spec.storage;
-    let max_size = storage
-        .max_size
-        .as_ref()
-        .filter(|_| release.is_none_or(|release| release >= FIRST_WITH_LIMIT));
-    max_size.unwrap_or(&storage.size)
 }
 
 impl Cluster {
@@ -65,48 +40,33 @@ impl Cluster {
         }
         // No larger PVC is possible, so refuse only data that would take no writes. A derived quota never falls, and
         // restored data gets at least the former default.
-        let derived_bytes = quota_for_volume(size_bytes).max(self.quota_bytes);
+        let derived_bytes = quota_for_volume(size_bytes).max(self.quota.bytes);
         explicit_bytes.unwrap_or(derived_bytes.max(FORMER_DEFAULT_BYTES))
     }
 
-    /// Tells a restore Job how much data it may restore, and notes the size of its PVC for [`Shortage::of`].
+    /// Tells a restore Job how much data it may restore, and notes the size of its PVC for `Outcome::shortage`.
     pub(crate) fn limit_restore(&self, spec: &mut JobSpec) {
-        let data_bytes_max = self.data_bytes_max(self.restore_bytes);
+        let data_bytes_max = self.data_bytes_max(self.sizes.restore_bytes);
         job::set_variable(spec, DATA_BYTES_MAX_VARIABLE, &data_bytes_max.to_string());
         let annotations =
             spec.template.metadata.get_or_insert_default().annotations.get_or_insert_default();
-        annotations.insert(REQUESTED_BYTES.to_owned(), self.restore_bytes.to_string());
+        annotations.insert(REQUESTED_BYTES.to_owned(), self.sizes.restore_bytes.to_string());
     }
 }
 
 impl Shortage {
-    /// Returns the shortage of a restore Job's latest attempt. The Job's own retries would only meet it again.
-    pub(crate) fn of(job: &Job, outcome: &Outcome) -> Option<Self> {
-        let template = &job.spec.as_ref()?.template;
-        let noted = template.metadata.as_ref()?.annotations.as_ref()?.get(REQUESTED_BYTES)?;
-        let disk = Self::Disk { volume_bytes: noted.parse().ok()? };
-        let mut variables = template.spec.as_ref()?.containers.first()?.env.iter().flatten();
-        let downloads_to_volume = variables
-            .any(|variable| variable.name == "TMPDIR" && variable.value.as_deref() == Some(DATA));
-        let report = outcome.failure.as_ref().filter(|_| outcome.success.is_none())?;
-        match (report.fault?, report.findings.data_bytes) {
-            (Fault::TooLarge, Some(data_bytes)) => Some(Self::Quota { data_bytes }),
-            (Fault::TooLarge, None) => Some(disk),
-            (Fault::FullScratch, _) if downloads_to_volume => Some(disk),
-            _ => None,
-        }
-    }
-
     pub(crate) fn remedy(self, cluster: &Cluster) -> Remedy {
         let helps = |size_bytes| match self {
             Self::Quota { data_bytes } => data_bytes <= cluster.data_bytes_max(size_bytes),
             Self::Disk { volume_bytes } => volume_bytes < size_bytes,
         };
         let size_bytes = match self {
-            Self::Quota { data_bytes } => cluster.size_for(cluster.restore_bytes, data_bytes),
-            Self::Disk { volume_bytes } => doubled(volume_bytes).min(cluster.storage_bytes_max),
+            Self::Quota { data_bytes } => cluster.size_for(cluster.sizes.restore_bytes, data_bytes),
+            Self::Disk { volume_bytes } => {
+                doubled(volume_bytes).min(cluster.sizes.storage_bytes_max)
+            }
         };
-        if helps(cluster.restore_bytes) {
+        if helps(cluster.sizes.restore_bytes) {
             Remedy::Retry
         } else if helps(size_bytes) {
             Remedy::Record { size_bytes }
@@ -124,7 +84,7 @@ impl Shortage {
             ),
             Self::Quota { data_bytes } => {
                 let data_bytes = data_bytes.div_ceil(MIB).saturating_mul(MIB);
-                let quota = quantity(cluster.data_bytes_max(cluster.storage_bytes_max));
+                let quota = quantity(cluster.data_bytes_max(cluster.sizes.storage_bytes_max));
                 let problem = format!(
                     "the backup has {} of data, but the quota would be only {quota}",
                     quantity(data_bytes)

@@ -1,3 +1,5 @@
+//! The sizes that the operator chooses for PVCs, and the status that reports them.
+
 use std::time::Duration;
 
 use k8s_openapi::api::batch::v1::Job;
@@ -7,15 +9,16 @@ use quorate_proto::jobs::{Fault, Report};
 use serde_json::json;
 
 use super::report::{LATE_AFTER, LiveData, RestoreNeed, STORAGE_LIMITED, Volumes};
-use super::restore::{Remedy, Shortage};
+use super::restore::Remedy;
 use super::*;
 use crate::api::keys::{CLUSTER_UID_LABEL, REQUESTED_BYTES};
 use crate::api::v1alpha1::{ClusterStatus, Store};
 use crate::backup::Outcome;
 use crate::cluster::apply::sizes::Change;
 use crate::cluster::children::Children;
+use crate::cluster::inventory::Shortage;
 use crate::cluster::manifests::{self, jobs};
-use crate::cluster::prepare::validate::validate;
+use crate::cluster::prepare::validate::{Limits, validate};
 use crate::conditions::condition;
 
 pub(crate) fn growing(size: &str, max_size: Option<&str>) -> QuorateCluster {
@@ -55,7 +58,7 @@ impl Fixture {
     }
 
     fn cluster(&self) -> Cluster {
-        validate(&self.object, self.children.limits(""))
+        validate(&self.object, Limits::of(&self.children, ""))
     }
 
     fn with_volumes<T>(&self, live: LiveData, read: impl FnOnce(&Volumes) -> T) -> T {
@@ -87,7 +90,7 @@ impl Fixture {
     fn size_after(&mut self, live_mib: u64) -> String {
         self.report(live(live_mib), None);
         let cluster = self.cluster();
-        let size = cluster.size_text(cluster.storage_bytes).0;
+        let size = cluster.size_text(cluster.sizes.storage_bytes).0;
         assert_eq!(self.object.status_or_default().storage.unwrap().size.0, size);
         size
     }
@@ -205,7 +208,7 @@ fn late_expansion_is_reported_until_it_arrives() {
     assert_eq!(fixture.report(LiveData::Unknown, None), "");
     fixture.object.spec.hibernated = false;
     assert_eq!(fixture.report(live(1025), None), "", "the wait begins again");
-    assert_eq!(fixture.cluster().storage_bytes, 20 * GIB);
+    assert_eq!(fixture.cluster().sizes.storage_bytes, 20 * GIB);
 
     fixture.now += LATE_AFTER;
     fixture.children.claims = vec![claim("20Gi", "20Gi", true)];
@@ -313,13 +316,13 @@ fn restore_gets_a_volume_for_its_data_or_waits() {
             let storage = fixture.with_volumes(LiveData::Unknown, |volumes| volumes.record(need));
             fixture.object.status = Some(ClusterStatus { storage, ..ClusterStatus::default() });
             let cluster = fixture.cluster();
-            assert_eq!((cluster.restore_bytes, cluster.storage_bytes), (expected, GIB));
+            assert_eq!((cluster.sizes.restore_bytes, cluster.sizes.storage_bytes), (expected, GIB));
             assert!(shortage.is_none_or(|shortage| shortage.remedy(&cluster) == Remedy::Retry));
         }
         // The other members get the size of the restored PVC.
         let size = quantity(size_bytes);
         fixture.children.claims = vec![claim(&size, &size, false)];
-        assert_eq!(fixture.cluster().storage_bytes, size_bytes);
+        assert_eq!(fixture.cluster().sizes.storage_bytes, size_bytes);
     }
 }
 
@@ -331,7 +334,11 @@ fn data_that_took_writes_in_release_0_8_is_still_restored() {
         let mut fixture = Fixture::new(size, None);
         fixture.object.spec.config.quota_bytes = quota.map(|text| Quantity(text.to_owned()));
         let cluster = fixture.cluster();
-        assert_eq!(cluster.data_bytes_max(cluster.restore_bytes), expected, "{size} {quota:?}");
+        assert_eq!(
+            cluster.data_bytes_max(cluster.sizes.restore_bytes),
+            expected,
+            "{size} {quota:?}"
+        );
     }
 }
 
@@ -343,10 +350,7 @@ fn full_scratch_space_counts_only_on_the_restored_volume() {
         object.spec.config.quota_bytes = Some(Quantity("2Gi".to_owned()));
         let cluster = validate(&object, Limits::default());
         let job: Job = jobs::restoring(&cluster, &object, Store::plain(&target), "saved");
-        Shortage::of(
-            &job,
-            &Outcome { failure: Some(Report::failure(fault, "")), ..Outcome::default() },
-        )
+        Outcome { failure: Some(Report::failure(fault, "")), ..Outcome::default() }.shortage(&job)
     };
     let disk = Some(Shortage::Disk { volume_bytes: GIB });
     assert_eq!(shortage(Some("100Gi"), Fault::FullScratch), disk);
@@ -368,6 +372,6 @@ fn restored_data_gets_the_quota_of_its_volume_if_the_job_has_checked_it() {
         spec.pods.image.tag = Some(tag.to_owned());
         spec.bootstrap.from_backup =
             serde_json::from_value(json!({"backupRef": {"name": "b"}})).unwrap();
-        assert_eq!(fixture.cluster().quota_bytes, expected, "{max_size:?} {tag}");
+        assert_eq!(fixture.cluster().quota.bytes, expected, "{max_size:?} {tag}");
     }
 }

@@ -50,7 +50,7 @@ use super::decide::wait::Wait;
 use super::decide::{self, Choice, bootstrap};
 use super::desired::Cluster;
 use super::observed::Id;
-use super::sizing::report::{RestoreNeed, STORAGE_LIMITED, Volumes};
+use super::sizing::report::{RestoreNeed, STORAGE_LIMITED, Volumes, oversized};
 use super::state::{Observation, Start, Subject};
 use super::topology::MEMBERS_MIN;
 use crate::api::reasons;
@@ -72,7 +72,7 @@ pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
     let generation = object.metadata.generation;
     let volumes = Volumes::of(subject, seen, old, now);
     let limited = volumes.finding(applied.refused_expansion.as_deref());
-    let limited = limited.or_else(|| backend_quota::oversized(cluster, volumes.live));
+    let limited = limited.or_else(|| oversized(cluster, volumes.live));
     let situation = Situation {
         cluster,
         observed,

@@ -87,7 +87,7 @@ fn small_storage(cluster: &Cluster, remarks: &Remarks) -> Option<(&'static str, 
     let quota = cluster.spec.config.quota_bytes.as_ref()?;
     let needed_bytes = bytes(quota)?.saturating_mul(QUOTAS_PER_VOLUME);
     let volume = remarks.smallest_volume.as_ref();
-    let requested = cluster.validation_errors.is_empty().then_some(cluster.storage_bytes);
+    let requested = cluster.validation_errors.is_empty().then_some(cluster.sizes.storage_bytes);
     let volume_bytes =
         volume.map(|(bytes, _)| *bytes).or(requested).filter(|bytes| *bytes < needed_bytes)?;
     let remedy = match volume.filter(|_| requested >= Some(needed_bytes)) {
@@ -208,7 +208,8 @@ mod tests {
 
     #[test]
     fn small_storage_needs_an_explicit_quota() {
-        let cluster = Cluster { quota_bytes: 2 << 30, ..validate(&object(), Limits::default()) };
+        let mut cluster = validate(&object(), Limits::default());
+        cluster.quota.bytes = 2 << 30;
         assert_eq!(small_storage(&cluster, &Remarks::default()), None);
     }
 

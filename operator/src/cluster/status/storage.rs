@@ -100,7 +100,7 @@ fn has_former_settings(
     let is_from_earlier_set =
         set.is_none_or(|set| claim.creation_timestamp() < set.creation_timestamp());
     let has_former_size =
-        is_from_earlier_set && requested_bytes(claim) != Some(cluster.storage_bytes);
+        is_from_earlier_set && requested_bytes(claim) != Some(cluster.sizes.storage_bytes);
     let has_former_class = match &cluster.spec.storage.storage_class_name {
         Some(desired) => class_of(claim) != Some(desired),
         // The default class is unknown. But a user has removed the field, and this PVC is from before that.
@@ -148,7 +148,7 @@ mod tests {
         let (object, cluster) = with_class(Some("slow"));
         let claim = |ordinal| {
             let mut claim =
-                json!(claim(&cluster, &cluster.claim_name(ordinal), cluster.storage_bytes));
+                json!(claim(&cluster, &cluster.claim_name(ordinal), cluster.sizes.storage_bytes));
             claim["metadata"]["uid"] = json!("claim");
             if ordinal < bound {
                 claim["metadata"]["annotations"] =

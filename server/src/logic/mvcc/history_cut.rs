@@ -64,7 +64,7 @@ pub(crate) struct HistoryCut {
     /// The result is in `first..=last`, or just before it.
     first: i64,
     last: i64,
-    /// What a compaction just before `first` frees.
+    /// The history that a compaction just before `first` frees.
     earlier: Bucket,
     /// The parts of `first..=last`.
     buckets: Vec<Bucket>,

@@ -149,7 +149,7 @@ impl Replica {
             return;
         }
         self.space.alarm.roomy_ms = 0;
-        // Apply disarms an alarm whoever has raised it, as release 0.8 does. So if the log already has a client's freeze
+        // Apply disarms an alarm regardless of its raiser, as release 0.8 does. So if the log already has a client's freeze
         // that is not applied yet, our entry would follow it and end it. This check and the append are one step, so any
         // other freeze comes after our entry, and stays.
         if self.consensus.unapplied_commands().any(is_freeze) {

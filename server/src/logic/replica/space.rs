@@ -3,8 +3,8 @@
 
 use super::backend_quota::{BackendQuota, NO_QUOTA};
 use super::early_compaction::{
-    AppliedCommand, CommandKind, EarlyCompaction, EarlyCompactor, Facts, Sign, SpaceAction,
-    StoreBytes,
+    AppliedCommand, CommandKind, EarlyCompaction, EarlyCompactor, Facts, LastCompaction,
+    RaisedAlarms, Sign, SpaceAction, StoreBytes,
 };
 use super::no_space::NoSpaceAlarm;
 use super::room::{Room, SpaceLimits};
@@ -183,14 +183,18 @@ impl Replica {
             has_caught_up: has_settled_leader && self.progress.is_idle(),
             is_apply_paused: self.is_apply_paused(),
             store,
-            compact_revision,
-            is_all_compacted,
-            is_compacting,
-            awaits_transfer: is_compacting && self.view.is_compaction_held_by_transfer(),
+            compaction: LastCompaction {
+                revision: compact_revision,
+                is_all_compacted,
+                is_compacting,
+                awaits_transfer: is_compacting && self.view.is_compaction_held_by_transfer(),
+            },
             is_any_disk_low: self.space.alarm.disk_is_low || self.leadership.has_low_peer(),
-            has_alarm,
-            has_member_alarm: has_alarm && self.space.alarm.has_member_alarm(),
-            is_corrupt: self.machine.is_raised(AlarmKind::Corrupt),
+            alarms: RaisedAlarms {
+                has_alarm,
+                has_member_alarm: has_alarm && self.space.alarm.has_member_alarm(),
+                is_corrupt: self.machine.is_raised(AlarmKind::Corrupt),
+            },
         })
     }
 

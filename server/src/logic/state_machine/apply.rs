@@ -82,7 +82,7 @@ pub struct StateMachine {
     pub(super) members: BTreeMap<u64, Member>,
     pub(super) removed: BTreeSet<u64>,
     pub(super) alarms: BTreeSet<Alarm>,
-    /// Of those NOSPACE alarms whose raiser is known.
+    /// The raiser of each NOSPACE alarm, if it is known.
     pub(super) raisers: BTreeMap<Alarm, Raiser>,
     /// `None` in a store of etcd or of release 0.8, until the replica has judged it.
     pub(super) past_compactions: Option<PastCompactions>,

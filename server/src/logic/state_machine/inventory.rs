@@ -30,7 +30,7 @@ pub struct Inventory {
     pub removed: Vec<u64>,
     /// Ascending by kind and member.
     pub alarms: Vec<Alarm>,
-    /// Of those NOSPACE alarms whose raiser is known.
+    /// The raiser of each NOSPACE alarm, if it is known.
     pub raisers: BTreeMap<Alarm, Raiser>,
     /// `None` in a store of etcd.
     pub past_compactions: Option<PastCompactions>,

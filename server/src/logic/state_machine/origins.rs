@@ -17,7 +17,7 @@ pub(super) const PAST_COMPACTIONS: Bytes = Bytes::from_static(b"past_compactions
 /// ignores that revision in an alarm without a request ID.
 pub(super) const MEMBER_MARK: u64 = u64::MAX;
 
-/// Who has raised a NOSPACE alarm. It is the value of the alarm's record.
+/// The origin of a NOSPACE alarm. It is the value of the alarm's record.
 ///
 /// Release 0.8 ignores that value, but removes it together with the alarm. So no value is outdated after a downgrade and a
 /// second upgrade. An alarm that etcd or release 0.8 has stored has no known raiser.

@@ -58,16 +58,27 @@ pub(super) struct Facts {
     /// Applying waits for the flusher.
     pub(super) is_apply_paused: bool,
     pub(super) store: StoreBytes,
-    pub(super) compact_revision: i64,
+    /// The disk of this member or of a peer has used up its reserve.
+    pub(super) is_any_disk_low: bool,
+    pub(super) compaction: LastCompaction,
+    pub(super) alarms: RaisedAlarms,
+}
+
+/// The state of the last compaction that this member has applied.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct LastCompaction {
+    pub(super) revision: i64,
     /// The store has no history but the tombstones of its last revision, which no compaction can free.
     pub(super) is_all_compacted: bool,
     /// A compaction is scheduled that has not yet removed all its rows from the index.
     pub(super) is_compacting: bool,
     /// A state transfer from this member delays that compaction.
     pub(super) awaits_transfer: bool,
-    /// The disk of this member or of a peer has used up its reserve.
-    pub(super) is_any_disk_low: bool,
-    /// NOSPACE is raised, by anybody.
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RaisedAlarms {
+    /// NOSPACE is raised, by a member or by a client.
     pub(super) has_alarm: bool,
     /// A member has raised NOSPACE, so writes need space.
     pub(super) has_member_alarm: bool,
@@ -137,31 +148,53 @@ pub(crate) struct EarlyCompaction {
 
 pub(super) struct EarlyCompactor {
     pub(super) limits: SpaceLimits,
-    request_ticks: u64,
-    election_ticks: u64,
+    timeouts: Timeouts,
     phase: Phase,
-    /// The member has not yet caught up with a leader, so its store may be the result of another quota.
-    is_starting: bool,
-    /// The store has been far above its quota, and has not been below the quota since.
-    is_far_above: bool,
-    /// The owner thread has yet to report `is_far_above`.
-    owes_warning: bool,
+    excess: Excess,
     /// The term of the last write that has added to a store in need of a compaction. It is unset once that need has ended.
     ///
     /// Only a write of the present term counts. A new leader may have restarted since an earlier write, and would not
     /// compact for it. Its followers therefore admit another write, instead of waiting in vain.
     demand_term: Option<u64>,
     churn: Churn,
-    /// A member's alarm was raised at the last turn.
-    had_member_alarm: bool,
-    /// Such an alarm has ended although the tombstones still fill the store. See [`EarlyCompactor::fill`].
-    has_excused_tombstones: bool,
+    past_alarms: PastAlarms,
     /// The compact revision at which a search has found no history before the oldest mass deletion.
     spared_at: Option<i64>,
     /// The bytes of the small writes that were applied while large writes had no room.
     reserve_spent_bytes: u64,
     /// See [`Room::may_exceed_quota`].
     may_exceed_quota: bool,
+    /// The applied index at which writes began to wait for a state transfer.
+    stalled_at_index: Option<u64>,
+    signs: SignTimers,
+    report: CompactionReport,
+}
+
+struct Timeouts {
+    request_ticks: u64,
+    election_ticks: u64,
+}
+
+/// The state of [`EarlyCompactor::notice_far_above`].
+struct Excess {
+    /// The member has not yet caught up with a leader, so its store may be the result of another quota.
+    is_starting: bool,
+    /// The store has been far above its quota, and has not been below the quota since.
+    is_far_above: bool,
+    /// The owner thread has yet to report `is_far_above`.
+    owes_warning: bool,
+}
+
+#[derive(Default)]
+struct PastAlarms {
+    /// A member's alarm was raised at the last turn.
+    had_member_alarm: bool,
+    /// Such an alarm has ended although the tombstones still fill the store. See [`EarlyCompactor::fill`].
+    has_excused_tombstones: bool,
+}
+
+/// The times at which a leader owes its followers a [`Sign`], and for which a follower relies on one.
+struct SignTimers {
     /// The tick until which the leader's last [`Sign::HeldByTransfer`] counts.
     held_until_tick: u64,
     /// The tick from which a follower has been waiting for a compaction of its present leader.
@@ -169,12 +202,14 @@ pub(super) struct EarlyCompactor {
     /// The tick at which this leader last proposed a compaction or a sign.
     proposed_tick: u64,
     last_sign: Sign,
-    /// The applied index at which writes began to wait for a state transfer.
-    stalled_at_index: Option<u64>,
+}
+
+#[derive(Default)]
+struct CompactionReport {
     /// The last early compaction that was applied.
     last: Option<EarlyCompaction>,
     /// The owner thread has yet to report `last`.
-    owes_report: bool,
+    is_owed: bool,
 }
 
 /// The keys that have come and gone since the last compaction, while the store was nearly full with its tombstones.
@@ -223,34 +258,34 @@ impl EarlyCompactor {
     pub(super) fn new(limits: SpaceLimits, request_ticks: u64, election_ticks: u64) -> Self {
         Self {
             limits,
-            request_ticks,
-            election_ticks,
+            timeouts: Timeouts { request_ticks, election_ticks },
             phase: Phase::Idle,
-            is_starting: true,
-            is_far_above: false,
-            owes_warning: false,
+            excess: Excess { is_starting: true, is_far_above: false, owes_warning: false },
             demand_term: None,
             churn: Churn::default(),
-            had_member_alarm: false,
-            has_excused_tombstones: false,
+            past_alarms: PastAlarms::default(),
             spared_at: None,
             reserve_spent_bytes: 0,
             may_exceed_quota: false,
-            held_until_tick: 0,
-            awaited_since_tick: None,
-            proposed_tick: 0,
-            last_sign: Sign::Delayed,
             stalled_at_index: None,
-            last: None,
-            owes_report: false,
+            signs: SignTimers {
+                held_until_tick: 0,
+                awaited_since_tick: None,
+                proposed_tick: 0,
+                last_sign: Sign::Delayed,
+            },
+            report: CompactionReport::default(),
         }
     }
 
     pub(super) fn room(&self, facts: &Facts) -> Room {
         let limits = self.limits;
         let fill = self.fill(facts);
-        let is_expected = self.is_demanded(facts) || facts.is_compacting;
-        let relief = if self.is_far_above || facts.is_corrupt || limits.is_full_of_live_data(fill) {
+        let is_expected = self.is_demanded(facts) || facts.compaction.is_compacting;
+        let relief = if self.excess.is_far_above
+            || facts.alarms.is_corrupt
+            || limits.is_full_of_live_data(fill)
+        {
             Relief::Never
         } else if !limits.needs_compaction(fill) || !is_expected {
             Relief::Later
@@ -263,12 +298,12 @@ impl EarlyCompactor {
             limits,
             fill,
             relief,
-            is_compacting: facts.is_compacting,
-            awaits_transfer: facts.awaits_transfer,
+            is_compacting: facts.compaction.is_compacting,
+            awaits_transfer: facts.compaction.awaits_transfer,
             may_exceed_quota: self.may_exceed_quota,
             has_reserve: self.reserve_spent_bytes < limits.reserve_bytes(),
-            has_alarm: facts.has_alarm,
-            is_corrupt: facts.is_corrupt,
+            has_alarm: facts.alarms.has_alarm,
+            is_corrupt: facts.alarms.is_corrupt,
         }
     }
 
@@ -279,11 +314,11 @@ impl EarlyCompactor {
 
     /// Returns whether this member has newly found that its quota is probably mistyped.
     pub(super) fn take_warning(&mut self) -> bool {
-        std::mem::take(&mut self.owes_warning)
+        std::mem::take(&mut self.excess.owes_warning)
     }
 
     pub(super) fn take_report(&mut self) -> Option<EarlyCompaction> {
-        self.last.filter(|_| std::mem::take(&mut self.owes_report))
+        self.report.last.filter(|_| std::mem::take(&mut self.report.is_owed))
     }
 
     pub(super) fn note_applied(&mut self, command: &AppliedCommand, now_tick: u64) {
@@ -312,20 +347,20 @@ impl EarlyCompactor {
 
         match command.kind {
             CommandKind::Compaction => self.churn = Churn::default(),
-            CommandKind::Sign(Sign::Delayed) => self.held_until_tick = 0,
+            CommandKind::Sign(Sign::Delayed) => self.signs.held_until_tick = 0,
             CommandKind::Sign(Sign::HeldByTransfer) => {
-                self.held_until_tick = now_tick + self.request_ticks;
+                self.signs.held_until_tick = now_tick + self.timeouts.request_ticks;
             }
             CommandKind::KeptValue | CommandKind::Other => return,
         }
-        self.awaited_since_tick = None;
+        self.signs.awaited_since_tick = None;
     }
 
     /// Takes another quota, and judges the store as at a start. So a mistyped quota costs no history at run time either.
     pub(super) fn change_quota(&mut self, quota_bytes: u64) {
         self.limits.quota_bytes = quota_bytes;
-        self.is_starting = true;
-        self.is_far_above = false;
+        self.excess.is_starting = true;
+        self.excess.is_far_above = false;
         self.spared_at = None;
         if matches!(self.phase, Phase::Searching(_)) {
             // The goal of the search came from the former quota.
@@ -344,7 +379,10 @@ impl EarlyCompactor {
     /// alarm for as long as they fill its store. So they count under an alarm that has come back. The first alarm may be
     /// about a disk instead, which no compaction helps.
     fn fill(&self, facts: &Facts) -> Fill {
-        if facts.has_member_alarm && self.has_excused_tombstones && !facts.is_all_compacted {
+        if facts.alarms.has_member_alarm
+            && self.past_alarms.has_excused_tombstones
+            && !facts.compaction.is_all_compacted
+        {
             facts.store.with_tombstones()
         } else {
             facts.store.without_tombstones()
@@ -353,12 +391,14 @@ impl EarlyCompactor {
 
     /// Returns whether writes have asked for space that they do not have yet.
     fn is_demanded(&self, facts: &Facts) -> bool {
-        self.demand_term == Some(facts.term) || facts.has_member_alarm
+        self.demand_term == Some(facts.term) || facts.alarms.has_member_alarm
     }
 
     /// Returns whether this follower has needed a compaction for the timeout of a request, and its leader has sent none.
     fn has_given_up(&self, now_tick: u64) -> bool {
-        self.awaited_since_tick.is_some_and(|since| now_tick - since >= self.request_ticks)
+        self.signs
+            .awaited_since_tick
+            .is_some_and(|since| now_tick - since >= self.timeouts.request_ticks)
     }
 }
 
@@ -369,15 +409,16 @@ impl EarlyCompactor {
         if !self.limits.needs_compaction(facts.store.without_tombstones()) {
             self.demand_term = None;
         }
-        let has_alarm_ended = self.had_member_alarm && !facts.has_member_alarm;
-        self.had_member_alarm = facts.has_member_alarm;
+        let has_alarm_ended = self.past_alarms.had_member_alarm && !facts.alarms.has_member_alarm;
+        self.past_alarms.had_member_alarm = facts.alarms.has_member_alarm;
         let may_come_back =
             facts.store.all >= self.limits.compact_bytes() && !facts.is_any_disk_low;
-        self.has_excused_tombstones =
-            may_come_back && (self.has_excused_tombstones || has_alarm_ended);
+        self.past_alarms.has_excused_tombstones =
+            may_come_back && (self.past_alarms.has_excused_tombstones || has_alarm_ended);
 
-        let is_leader_held = !facts.is_leader && facts.now_tick < self.held_until_tick;
-        self.may_exceed_quota = is_leader_held || facts.awaits_transfer && !facts.is_any_disk_low;
+        let is_leader_held = !facts.is_leader && facts.now_tick < self.signs.held_until_tick;
+        self.may_exceed_quota =
+            is_leader_held || facts.compaction.awaits_transfer && !facts.is_any_disk_low;
         self.notice_far_above(facts)
     }
 
@@ -388,21 +429,21 @@ impl EarlyCompactor {
     fn notice_far_above(&mut self, facts: &Facts) -> Vec<SpaceAction> {
         // Tombstones do not count, because the quota refuses no deletion.
         let is_far_above = self.limits.is_far_above(facts.store.without_tombstones().used_bytes);
-        let has_other_quota = self.is_starting || self.has_given_up(facts.now_tick);
-        self.is_starting &= !facts.has_caught_up || facts.is_compacting;
+        let has_other_quota = self.excess.is_starting || self.has_given_up(facts.now_tick);
+        self.excess.is_starting &= !facts.has_caught_up || facts.compaction.is_compacting;
 
         if facts.store.all < self.limits.quota_bytes {
-            self.is_far_above = false;
+            self.excess.is_far_above = false;
         }
-        if !is_far_above || self.is_far_above {
+        if !is_far_above || self.excess.is_far_above {
             return Vec::new();
         }
-        if facts.is_compacting {
+        if facts.compaction.is_compacting {
             // The other members have compacted and take a flood, which would fill this member's disk.
             return vec![SpaceAction::EndClients, SpaceAction::EndTransfers];
         }
-        self.is_far_above = has_other_quota;
-        self.owes_warning |= has_other_quota;
+        self.excess.is_far_above = has_other_quota;
+        self.excess.owes_warning |= has_other_quota;
         Vec::new()
     }
 
@@ -415,12 +456,12 @@ impl EarlyCompactor {
             (Phase::Found(compaction) | Phase::Proposed { compaction, .. }, _)
                 if keys.compact_revision() >= compaction.revision =>
             {
-                self.last = Some(compaction);
-                self.owes_report = true;
+                self.report.last = Some(compaction);
+                self.report.is_owed = true;
                 Phase::Idle
             }
             (Phase::Found(compaction), _) => {
-                let until_tick = facts.now_tick + self.request_ticks;
+                let until_tick = facts.now_tick + self.timeouts.request_ticks;
                 Phase::Proposed { compaction, term: facts.term, until_tick }
             }
             (proposed @ Phase::Proposed { term, until_tick, .. }, _)
@@ -432,18 +473,18 @@ impl EarlyCompactor {
                 match cut.step(keys) {
                     CutStep::Searching => Phase::Searching(cut),
                     CutStep::Spared => {
-                        self.spared_at = Some(facts.compact_revision);
+                        self.spared_at = Some(facts.compaction.revision);
                         Phase::Idle
                     }
                     CutStep::Found(Cut { revision, freed_put_bytes }) => {
                         action = Some(SpaceAction::Compact(revision));
-                        self.proposed_tick = facts.now_tick;
+                        self.signs.proposed_tick = facts.now_tick;
                         let fill = facts.store.with_tombstones();
                         Phase::Found(EarlyCompaction { revision, fill, freed_put_bytes })
                     }
                 }
             }
-            (_, Some(needed_bytes)) if is_finished && !facts.is_all_compacted => {
+            (_, Some(needed_bytes)) if is_finished && !facts.compaction.is_all_compacted => {
                 let goal = self.limits.goal(facts.store.with_tombstones(), needed_bytes);
                 Phase::Searching(HistoryCut::new(keys, goal))
             }
@@ -462,7 +503,7 @@ impl EarlyCompactor {
             return Some(room.fill.used_bytes + 1 - self.limits.compact_bytes());
         }
         let is_churning = self.limits.is_churning(facts.store.with_tombstones(), self.churn.bytes);
-        (is_churning && self.spared_at != Some(facts.compact_revision)).then_some(0)
+        (is_churning && self.spared_at != Some(facts.compaction.revision)).then_some(0)
     }
 }
 
@@ -489,9 +530,11 @@ impl EarlyCompactor {
 
     /// Returns the room on the members on which no reader delays the last compaction.
     fn room_of_peers(&self, facts: &Facts, own: Room) -> Room {
-        let is_delayed =
-            |last: &EarlyCompaction| facts.is_compacting && last.revision == facts.compact_revision;
-        let freed_bytes = self.last.filter(is_delayed).map_or(0, |last| last.freed_put_bytes);
+        let is_delayed = |last: &EarlyCompaction| {
+            facts.compaction.is_compacting && last.revision == facts.compaction.revision
+        };
+        let freed_bytes =
+            self.report.last.filter(is_delayed).map_or(0, |last| last.freed_put_bytes);
         let used_bytes = own.fill.used_bytes - freed_bytes.min(own.fill.history_bytes());
         let fill = Fill { used_bytes, ..own.fill };
         let relief = if self.limits.needs_compaction(fill) { own.relief } else { Relief::Later };
@@ -502,9 +545,9 @@ impl EarlyCompactor {
     ///
     /// A leader ends no transfer unless it still commits entries, since the receiver may be needed for the quorum.
     fn limit_transfers(&mut self, facts: &Facts, room: &Room) -> Option<SpaceAction> {
-        // Under a client's alarm, nobody may write, so nobody needs room.
+        // Under a client's alarm, the cluster refuses all writes, so no write needs room.
         let lacks_room =
-            if room.has_alarm { facts.has_member_alarm } else { room.holds_large_writes() };
+            if room.has_alarm { facts.alarms.has_member_alarm } else { room.holds_large_writes() };
         if !(lacks_room && room.awaits_transfer && room.relief == Relief::Coming) {
             self.stalled_at_index = None;
             return None;
@@ -519,8 +562,8 @@ impl EarlyCompactor {
         let is_due = self.limits.needs_compaction(room.fill) && self.is_demanded(facts);
         let follows = facts.has_caught_up && !facts.is_leader;
         let awaits_leader = is_due && !room.is_compacting && follows;
-        let since_tick = self.awaited_since_tick.unwrap_or(facts.now_tick);
-        self.awaited_since_tick = awaits_leader.then_some(since_tick);
+        let since_tick = self.signs.awaited_since_tick.unwrap_or(facts.now_tick);
+        self.signs.awaited_since_tick = awaits_leader.then_some(since_tick);
     }
 
     /// Shows the followers why this leader does not compact: each election timeout, and at once if the reason changes.
@@ -533,12 +576,13 @@ impl EarlyCompactor {
             if is_coming && room.may_exceed_quota { Sign::HeldByTransfer } else { Sign::Delayed };
         // While a leader waits for its flusher, only its followers apply entries, so only they may see a full store.
         let is_expected = is_coming || facts.is_apply_paused;
-        let is_due = is_expected && facts.now_tick - self.proposed_tick >= self.election_ticks;
-        let is_new = std::mem::replace(&mut self.last_sign, sign) != sign;
+        let is_due = is_expected
+            && facts.now_tick - self.signs.proposed_tick >= self.timeouts.election_ticks;
+        let is_new = std::mem::replace(&mut self.signs.last_sign, sign) != sign;
         if !is_due && !is_new {
             return None;
         }
-        self.proposed_tick = facts.now_tick;
+        self.signs.proposed_tick = facts.now_tick;
         Some(SpaceAction::Show(sign))
     }
 }

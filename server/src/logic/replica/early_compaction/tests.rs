@@ -76,7 +76,7 @@ fn deletion_starts_no_compaction_and_hurries_no_backup() {
         leader.put(1);
         leader.delete(live_mb, live_mb);
         // A client's compaction may wait for a backup meanwhile.
-        leader.facts.is_compacting = true;
+        leader.facts.compaction.is_compacting = true;
         assert_eq!(leader.needed_bytes(), None, "{live_mb} MB");
         assert!(!leader.tick().contains(&SpaceAction::HurryClients), "{live_mb} MB");
     }
@@ -97,10 +97,10 @@ fn tombstones_take_no_room_from_writes() {
 #[test]
 fn only_the_alarm_of_a_member_asks_for_space() {
     let mut leader = Member::new(true, store(100, 0));
-    leader.facts.has_alarm = true;
+    leader.facts.alarms.has_alarm = true;
     leader.delete(50, 20);
     assert_eq!(leader.needed_bytes(), None);
-    leader.facts.has_member_alarm = true;
+    leader.facts.alarms.has_member_alarm = true;
     assert_eq!(leader.needed_bytes(), Some(10 * MB + 1));
 }
 
@@ -110,7 +110,8 @@ fn tombstones_count_only_under_an_alarm_that_comes_back_on_roomy_disks() {
         let mut leader = Member::new(true, store(53, 0));
         leader.delete(53, 53);
         let mut need_with = |has_member_alarm, is_any_disk_low| {
-            leader.facts = Facts { has_member_alarm, is_any_disk_low, ..leader.facts };
+            leader.facts.alarms.has_member_alarm = has_member_alarm;
+            leader.facts.is_any_disk_low = is_any_disk_low;
             leader.tick();
             leader.needed_bytes()
         };
@@ -134,8 +135,10 @@ fn backup_of_the_leader_is_hurried_only_once_its_followers_lack_room() {
     let mut leader = Member::new(true, store(10, 84));
     leader.put(1);
     let fill = leader.facts.store.with_tombstones();
-    leader.compactor.last = Some(EarlyCompaction { revision: 7, fill, freed_put_bytes: 42 * MB });
-    leader.facts = Facts { compact_revision: 7, is_compacting: true, ..leader.facts };
+    leader.compactor.report.last =
+        Some(EarlyCompaction { revision: 7, fill, freed_put_bytes: 42 * MB });
+    leader.facts.compaction.revision = 7;
+    leader.facts.compaction.is_compacting = true;
     assert!(!leader.tick().contains(&SpaceAction::HurryClients));
     leader.put(42 * MB);
     assert!(leader.tick().contains(&SpaceAction::HurryClients));
@@ -143,7 +146,8 @@ fn backup_of_the_leader_is_hurried_only_once_its_followers_lack_room() {
 
 fn leader_with_transfer() -> Member {
     let mut leader = Member::new(true, store(10, 80));
-    leader.facts = Facts { is_compacting: true, awaits_transfer: true, ..leader.facts };
+    leader.facts.compaction.is_compacting = true;
+    leader.facts.compaction.awaits_transfer = true;
     leader.put(1);
     leader
 }

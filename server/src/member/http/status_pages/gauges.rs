@@ -30,11 +30,7 @@ pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
     refresh_disks(metrics, handle, member_id);
     refresh_integrity(metrics, handle);
     refresh_index_memory(metrics, handle);
-    let (lease, counts) = (&metrics.lease, &status.leases);
-    raise(&lease.granted, counts.granted.load(Relaxed));
-    raise(&lease.revoked, counts.revoked.load(Relaxed));
-    raise(&lease.renewed, counts.renewed.load(Relaxed));
-    raise(&lease.expired, counts.expired.load(Relaxed));
+    refresh_leases(metrics, handle);
     space.alarms.reset();
     for alarm in handle.alarms().iter() {
         let member_id = format!("{:x}", alarm.member_id);
@@ -75,6 +71,14 @@ pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
         mvcc.current_revision.set(handle.view().current_revision());
         mvcc.compact_revision.set(handle.view().compact_revision());
     }
+}
+
+fn refresh_leases(metrics: &Metrics, handle: &Handle) {
+    let (lease, counts) = (&metrics.lease, &handle.status().leases);
+    raise(&lease.granted, counts.granted.load(Relaxed));
+    raise(&lease.revoked, counts.revoked.load(Relaxed));
+    raise(&lease.renewed, counts.renewed.load(Relaxed));
+    raise(&lease.expired, counts.expired.load(Relaxed));
 }
 
 fn refresh_index_memory(metrics: &Metrics, handle: &Handle) {

@@ -16,7 +16,7 @@ use crate::cluster::children::{Children, requested_bytes};
 use crate::cluster::decide::step::{Plan, Step};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::{stateful_set, successor};
-use crate::cluster::prepare::validate::validate;
+use crate::cluster::prepare::validate::{Limits, validate};
 use crate::cluster::sizing::report::{LiveData, RestoreNeed, STORAGE_LIMITED, Volumes};
 use crate::cluster::sizing::tests::{claim, growing};
 use crate::conditions::condition;
@@ -92,7 +92,7 @@ impl Cloud {
     pub(crate) fn reconcile(&mut self, world: &mut World) -> Cluster {
         let children =
             Children { set: self.set.clone(), claims: self.claims(), ..Children::default() };
-        let cluster = validate(&self.object, children.limits(""));
+        let cluster = validate(&self.object, Limits::of(&children, ""));
         assert_eq!(cluster.validation_errors, [] as [&str; 0], "{self:#?}");
         world.requests.is_resized = successor::is_outdated(&cluster, &children);
 
@@ -100,21 +100,22 @@ impl Cloud {
         let first_template = self.template.get_or_insert_with(|| cluster.desired.template.clone());
         assert_eq!(*first_template, cluster.desired.template, "the growth restarts the members");
         if let Some(smallest_bytes) = self.disks.values().map(|disk| disk.capacity_bytes).min() {
-            assert_eq!(cluster.quota_bytes, quota_for_volume(smallest_bytes), "{self:#?}");
+            assert_eq!(cluster.quota.bytes, quota_for_volume(smallest_bytes), "{self:#?}");
         }
-        self.quota_bytes = self.quota_bytes.max(cluster.quota_bytes);
+        self.quota_bytes = self.quota_bytes.max(cluster.quota.bytes);
 
         self.has_refused = false;
         for (disk, claim) in self.disks.values_mut().zip(&children.claims) {
             // Kubernetes accepts only a request above the capacity.
-            if Change::of(&cluster, claim).is_none() || cluster.storage_bytes <= disk.capacity_bytes
+            if Change::of(&cluster, claim).is_none()
+                || cluster.sizes.storage_bytes <= disk.capacity_bytes
             {
                 continue;
             }
             if self.refusing_turns > 0 {
                 self.has_refused = true;
             } else {
-                disk.requested_bytes = cluster.storage_bytes;
+                disk.requested_bytes = cluster.sizes.storage_bytes;
                 disk.is_raised = true;
                 let delay = TURN * world.rng.choice([0, 0, 0, 1, 12]).expect("the list has items");
                 disk.ready_at = disk.ready_at.max(self.now + delay);
