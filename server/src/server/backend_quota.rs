@@ -95,14 +95,18 @@ impl Start {
 impl BackendQuotaReloader {
     /// Reads the file and the record, if the settings name a file.
     pub(super) fn open(config: &Config, setup: &Setup, report: &Report) -> Option<Self> {
-        let file = config.storage.quota_file.clone()?;
+        let record_path = setup.data_dir.join("member/own-quota");
+        let Some(file) = config.storage.quota_file.clone() else {
+            // The store may outgrow the recorded quota under the flag, and that quota must not return with a later file.
+            let _ = setup.fs.remove_file(&record_path);
+            return None;
+        };
         let watch = FileWatch::new(file.source.clone(), Duration::ZERO);
         let bytes = watch.contents().as_ref().ok().and_then(Option::as_deref);
         let parsed = bytes.and_then(|bytes| file.parse(bytes).ok());
         let file_bytes = parsed.map(|quota| quota.unwrap_or(NO_QUOTA));
         let flag_bytes = config.storage.quota_bytes.unwrap_or(NO_QUOTA);
 
-        let record_path = setup.data_dir.join("member/own-quota");
         let text = read_whole(&setup.fs, &record_path).ok().flatten();
         let mut recorded = text.and_then(|text| Record::parse(&text));
         // The owner has gone back from the file to the flag.

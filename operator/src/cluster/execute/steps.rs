@@ -18,7 +18,7 @@ use tonic::Code;
 
 use super::executor::{Executor, StepError};
 use crate::api::keys::{
-    CLUSTER_LABEL, CLUSTER_UID_LABEL, RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE,
+    ADOPTED_FROM, CLUSTER_LABEL, CLUSTER_UID_LABEL, RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE,
 };
 use crate::api::v1alpha1::{QuorateCluster, Snapshot, Store};
 use crate::backup::volume::join_archiver;
@@ -221,12 +221,13 @@ impl Executor<'_> {
     /// Deletes the first PVC of a new cluster, if its Job has found it too small, and its successor will be larger.
     ///
     /// No data is lost: no member has run for this cluster, and a Job refuses a PVC on which any member has run before it
-    /// reads a backup. A PVC that a user has prepared stays.
+    /// reads a backup. A PVC that a user has prepared or adopted stays.
     async fn discard_small_claim(&self) -> Result<(), StepError> {
         let name = self.cluster.claim_name(0);
         let first = self.children.claims.iter().find(|claim| {
             claim.name_any() == name
                 && claim.labels().get(CLUSTER_UID_LABEL) == Some(&self.cluster.uid)
+                && !claim.annotations().contains_key(ADOPTED_FROM)
                 && granted_bytes(claim) < Some(self.cluster.sizes.restore_bytes)
         });
         match first

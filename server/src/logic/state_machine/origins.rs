@@ -19,8 +19,9 @@ pub(super) const MEMBER_MARK: u64 = u64::MAX;
 
 /// The origin of a NOSPACE alarm. It is the value of the alarm's record.
 ///
-/// Release 0.8 ignores that value, but removes it together with the alarm. So no value is outdated after a downgrade and a
-/// second upgrade. An alarm that etcd or release 0.8 has stored has no known raiser.
+/// Release 0.8 ignores that value, but removes it together with the alarm. So a later alarm never inherits the value
+/// after a downgrade and a second upgrade. But release 0.8 does not note that a client has taken over a member's alarm, and
+/// an alarm that etcd or release 0.8 has stored has no known raiser.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Raiser {
     /// A member lacked space.

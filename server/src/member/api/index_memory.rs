@@ -125,7 +125,7 @@ impl Context {
         self.check_ready()?;
         let handle = self.handle();
         // Apply will not see an emptied branch, and a stranger's write must not ask for a compaction.
-        self.authorize_lasting(caller, may_write).await?;
+        self.authorize_lasting(caller, &may_write).await?;
 
         // Each round after the catch-up refuses one branch, and a write that adds nothing always fits.
         let _stage = stages::during(Stage::Compaction);
@@ -136,6 +136,10 @@ impl Context {
             let write = writes[0].max(writes[1]);
             let may_wait = has_caught_up || handle.index_has_room(write);
             if may_wait && let Some(reservation) = handle.await_index_memory(write).await? {
+                if refused.iter().any(Option::is_some) {
+                    // The permission may have been revoked during the wait.
+                    self.judge(caller, may_write)?;
+                }
                 return Ok(IndexClearance { _reservation: Some(reservation), refused });
             }
             // A lagging member first applies the keys, deletions and compactions that the cluster has committed. Besides,

@@ -17,7 +17,7 @@ use crate::tools::backup::archive::{Archive, ArchiveError, Point, Target, Timeli
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::{LocalFile, Location};
 use crate::tools::backup::resume::SourcePoint;
-use crate::tools::backup::{RestoreOptions, Restored, restore_image, restore_nothing};
+use crate::tools::backup::{RestoreOptions, Restored, check_empty, restore_image, restore_nothing};
 
 /// The reason why a snapshot takes none of these flags, with the remedy.
 pub(crate) const ONE_MOMENT: &str = "a snapshot holds one moment only, so --to-time, --to-revision and --timeline need an \
@@ -64,6 +64,11 @@ pub(crate) async fn restore(
         }
     };
     let setup = find_setup().await?;
+    // A download onto a full volume fails for lack of space, and the operator then replaces that volume by a larger one. So
+    // a Job must first have refused a volume that holds a member.
+    if request.successor.is_some() && attempt.earlier_revision().is_none() {
+        check_empty(&setup)?;
+    }
     let data_dir = setup.data_dir.clone();
     let cluster = setup.cluster_id;
 
