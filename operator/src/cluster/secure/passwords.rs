@@ -52,8 +52,8 @@ impl DesiredLogin {
         let password = match allowed.is_some_and(|it| it.split(',').any(|it| it.trim() == name)) {
             true => Password::of(secret, &source.key),
             false => Err(format!(
-                "it does not exist, or does not name this user; create it, and run `kubectl -n {namespace} annotate \
-                 secret {} {PASSWORD_FOR}={name}`",
+                "it does not exist, or does not name this user; if it is missing, create it; in both cases, run \
+                 `kubectl -n {namespace} annotate secret {} {PASSWORD_FOR}={name}`",
                 source.name
             )),
         };
