@@ -22,7 +22,8 @@
 //! ```
 //!
 //! So an original without any write since its clone causes a needless doubt. And a move counts as a clone if the old
-//! cluster has saved a later snapshot with further writes, or has archived them for more than [`MOVE_MS_MAX`].
+//! cluster has backed up further writes more than [`MOVE_MS_MAX`] after the restore, or in a snapshot before the
+//! restore. Such a snapshot looks as if a person had chosen an older backup, which is usual for a clone.
 
 use quorate_proto::jobs::LivingNamesakes;
 
@@ -31,7 +32,7 @@ use super::contents::{Backup, Survey};
 use super::records::RestoreRecord;
 
 /// The time for which a moved cluster may still run beside its successor. Its leases expire meanwhile, so its archive
-/// goes beyond the source of the move although its clients have stopped.
+/// and its scheduled snapshots go beyond the source of the move although its clients have stopped.
 const MOVE_MS_MAX: i64 = 60 * 60 * 1000;
 
 /// An owner with backups whose cluster is not known to exist.
@@ -98,8 +99,9 @@ impl Survey {
         self.backups.iter().filter(|backup| backup.cluster == cluster).any(|backup| {
             let states = backup.end.zip(record.source_revision);
             let is_beyond = states.is_some_and(|(end, source)| end.revision > source);
-            let is_late = record.stored_ms.is_some_and(|ms| backup.to_ms > ms + MOVE_MS_MAX);
-            is_beyond && (backup.timeline.is_none() || is_late)
+            let is_later_by = |ms: i64| record.stored_ms.is_some_and(|at| backup.to_ms > at + ms);
+            let is_earlier_snapshot = backup.timeline.is_none() && !is_later_by(0);
+            is_beyond && (is_earlier_snapshot || is_later_by(MOVE_MS_MAX))
         })
     }
 
@@ -180,13 +182,19 @@ mod tests {
 
     #[test]
     fn original_that_has_gone_on_has_no_successor() {
-        let archive = |revision, minutes| Backup {
-            timeline: Some(TimelineId::above(None, 1, 1)),
+        let saved = |revision, minutes: i64| Backup {
             to_ms: minutes * MINUTE_MS,
             ..snapshot(SHOP, 1, revision)
         };
+        let archive = |revision, minutes| Backup {
+            timeline: Some(TimelineId::above(None, 1, 1)),
+            ..saved(revision, minutes)
+        };
         for (later, is_move) in [
-            (snapshot(SHOP, 1, 95), false),
+            (saved(95, -5), false),
+            (saved(95, 5), true),
+            (saved(95, 61), false),
+            (archive(95, -5), true),
             (archive(95, 61), false),
             (archive(95, 5), true),
             (archive(90, 600), true),
