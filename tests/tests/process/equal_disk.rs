@@ -1,7 +1,7 @@
 //! A member's data fits an equal disk again, although its plain values would not. Data that does not fit fills no disk.
 //!
-//! The disk has 320 MiB, so free space is low below 80 MiB. Only the long form writes the 286 MiB that such a member accepts.
-//! The short form takes the disk's space away instead.
+//! The disk has 320 MiB, so free space is low below 80 MiB. Only the long tests write the 286 MiB that such a member accepts.
+//! The others take the disk's space away instead.
 
 use std::os::unix::fs::symlink;
 
@@ -24,6 +24,8 @@ const DISK_MIB: u32 = 320;
 const LOW_MIB: u64 = 80;
 const SEGMENT_MIB: u64 = 64;
 const VALUE_BYTES: usize = 1_000_000;
+const FEW_VALUES: usize = 6;
+const ALL_VALUES: usize = 300;
 const NO_PEER: &str = "http://127.0.0.1:1";
 
 /// Returns a member with `count` values.
@@ -35,8 +37,7 @@ fn filled(count: usize, value: &[u8]) -> Result<Fixture> {
     Ok(source)
 }
 
-fn filled_with_text() -> Result<Fixture> {
-    let count = if quorate_seeds::is_long() { 300 } else { 6 };
+fn filled_with_text(count: usize) -> Result<Fixture> {
     filled(count, &[noise(20_000), vec![b'v'; VALUE_BYTES - 20_000]].concat())
 }
 
@@ -61,38 +62,48 @@ fn save(source: &Fixture, name: &str) -> Outcome {
     succeed(&mut source.command(&["save", name, "--endpoints", &source.server.url()])).map(drop)
 }
 
+/// Restores a backup of `source` onto a disk that has no room for its plain values, and starts the member.
+fn assert_restores(source: &mut Fixture, backup: &str, values: usize) -> Outcome {
+    let Some(disk) = Disk::mount(DISK_MIB)? else { return Ok(()) };
+    let takes_space_away = values == FEW_VALUES;
+    if takes_space_away {
+        disk.leave_free(SEGMENT_MIB + LOW_MIB + 4)?;
+    }
+    source.archive = source.path(backup).display().to_string();
+    let data_dir = disk.root.join("data");
+    let mut plain = source.restore_command(&data_dir, NO_PEER, &["--quorate-compress=false"]);
+    assert_fails(&mut plain, &["enlarge the disk"])?;
+
+    let restored = Server::start_on(&quorate(), |link, ports| {
+        succeed(&mut source.restore_command(&data_dir, &ports.peer_url(), &[]))?;
+        if takes_space_away {
+            std::fs::remove_file(disk.filler())?;
+        }
+        Ok(symlink(&data_dir, link)?)
+    })?;
+    let client = Client::open(&restored.url())?;
+    assert!(client.all(0)? == source.client.all(0)?, "{backup}");
+    client.put("next", "").map(drop)
+}
+
 #[test]
 fn each_kind_of_backup_fits_an_equal_disk() -> Outcome {
-    let mut source = filled_with_text()?;
+    let mut source = filled_with_text(FEW_VALUES)?;
     save(&source, "plain.db")?;
     source.variables.push((VARIABLE, KEY.to_owned()));
     save(&source, "encrypted.db")?;
     source.followed()?.stop()?;
-    let expected = source.client.all(0)?;
-
     for backup in ["plain.db", "encrypted.db", "archive"] {
-        let Some(disk) = Disk::mount(DISK_MIB)? else { return Ok(()) };
-        let is_short = !quorate_seeds::is_long();
-        if is_short {
-            disk.leave_free(SEGMENT_MIB + LOW_MIB + 4)?;
-        }
-        source.archive = source.path(backup).display().to_string();
-        let data_dir = disk.root.join("data");
-        let mut plain = source.restore_command(&data_dir, NO_PEER, &["--quorate-compress=false"]);
-        assert_fails(&mut plain, &["enlarge the disk"])?;
-
-        let restored = Server::start_on(&quorate(), |link, ports| {
-            succeed(&mut source.restore_command(&data_dir, &ports.peer_url(), &[]))?;
-            if is_short {
-                std::fs::remove_file(disk.filler())?;
-            }
-            Ok(symlink(&data_dir, link)?)
-        })?;
-        let client = Client::open(&restored.url())?;
-        assert!(client.all(0)? == expected, "{backup}");
-        client.put("next", "")?;
+        assert_restores(&mut source, backup, FEW_VALUES)?;
     }
     Ok(())
+}
+
+#[cfg_attr(long, test)]
+fn backup_of_a_full_member_fits_an_equal_disk() -> Outcome {
+    let mut source = filled_with_text(ALL_VALUES)?;
+    save(&source, "plain.db")?;
+    assert_restores(&mut source, "plain.db", ALL_VALUES)
 }
 
 #[test]
@@ -118,13 +129,13 @@ fn restored_leader(mut source: Fixture) -> Result<Server> {
     Ok(source.restore(&[])?.0)
 }
 
-/// Starts a learner on `disk`. With `wal_dir`, its WAL takes no space there.
-fn add_learner(leader: &Server, disk: &Disk, wal_dir: Option<&TempDir>) -> Result<Server> {
+/// Starts a learner on `disk`, whose WAL takes no space there.
+fn add_learner(leader: &Server, disk: &Disk, wal_dir: &TempDir) -> Result<Server> {
     let ports = Ports::free()?;
     let learner = MemberAddRequest { peer_ur_ls: vec![ports.peer_url()], is_learner: true };
     Login::anonymous(&leader.url())?.send("Cluster/MemberAdd", learner)?;
     let mut program = quorate().with(&["--name=learner", &format!("--join={}", leader.peer_url())]);
-    program.flags.extend(wal_dir.map(|dir| format!("--wal-dir={}/wal", dir.path().display())));
+    program.flags.push(format!("--wal-dir={}/wal", wal_dir.path().display()));
     Server::create(&program, ports, |link, _| {
         std::fs::create_dir(disk.root.join("data"))?;
         Ok(symlink(disk.root.join("data"), link)?)
@@ -134,12 +145,10 @@ fn add_learner(leader: &Server, disk: &Disk, wal_dir: Option<&TempDir>) -> Resul
 #[test]
 fn state_snapshot_fits_an_equal_disk() -> Outcome {
     let Some(disk) = Disk::mount(DISK_MIB)? else { return Ok(()) };
-    let leader = restored_leader(filled_with_text()?)?;
-    let wal_dir = (!quorate_seeds::is_long()).then(tempfile::tempdir).transpose()?;
-    if wal_dir.is_some() {
-        disk.leave_free(LOW_MIB + 5)?;
-    }
-    let mut learner = add_learner(&leader, &disk, wal_dir.as_ref())?;
+    let leader = restored_leader(filled_with_text(FEW_VALUES)?)?;
+    let wal_dir = tempfile::tempdir()?;
+    disk.leave_free(LOW_MIB + 5)?;
+    let mut learner = add_learner(&leader, &disk, &wal_dir)?;
     learner.wait_log("receiving a state snapshot", START_DEADLINE)?;
     assert_same_keys(&leader, &learner)?;
     ensure!(!learner.log().contains("cannot receive"), "{}", learner.log());
@@ -153,7 +162,7 @@ fn state_snapshot_that_cannot_fit_arrives_once_there_is_room() -> Outcome {
     disk.leave_free(19)?;
     let leader = restored_leader(filled(14, &noise(VALUE_BYTES))?)?;
     let wal_dir = tempfile::tempdir()?;
-    let mut learner = add_learner(&leader, &disk, Some(&wal_dir))?;
+    let mut learner = add_learner(&leader, &disk, &wal_dir)?;
     learner.wait_log("bytes are free; enlarge the disk", START_DEADLINE)?;
     std::fs::remove_file(disk.filler())?;
     assert_same_keys(&leader, &learner)
