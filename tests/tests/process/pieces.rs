@@ -281,7 +281,8 @@ fn follower_sends_a_revocation_that_is_compacted() -> Outcome {
 fn full_store_lets_a_reader_finish() -> Outcome {
     const PUTS: &str = r#"grpc_server_started_total{grpc_method="Put""#;
     let keys = Keys { count: 40, key_bytes: 10, value_bytes: 100_000 };
-    let quota = ["--quota-backend-bytes=4500000"];
+    // With early compaction, the put would go beyond the quota instead of waiting.
+    let quota = ["--quota-backend-bytes=4500000", "--quorate-compact-when-full=false"];
     let server = Server::start(&quorate().patient().with(&FLAGS).with(&quota))?;
     let url = server.url();
     runtime()?.block_on(async {
