@@ -57,10 +57,11 @@ def uninstall(name: str, namespace: str = NAMESPACE) -> None:
         lose(name)
 
 
-def save(name: str, color: str) -> str:
+def save(name: str, color: str, namespace: str = NAMESPACE) -> str:
     """Writes a key, and saves it to the target of the schedule. Returns the name of the snapshot."""
     ctl(name, "put", "color", color)
-    output = quorate("backup", name, f"--backup-name={name}-{color}")
+    place = ["--context", os.environ[CONTEXT], "--namespace", namespace]
+    output = run("kubectl", "quorate", *place, "backup", name, f"--backup-name={name}-{color}", timeout=600)
     kubectl("delete", "qb", f"{name}-{color}")
     return snapshot_in(output)
 
@@ -320,7 +321,7 @@ class StartScenarios:
             bootstrap = get("qc", name)["spec"]["bootstrap"]
             check(list(bootstrap) == ["fromNewest"], f"the next upgrade has left {bootstrap}")
 
-            newer = save(name, "blue")
+            newer = save(name, "blue", site)
             uninstall(name, site)
             with inside(NAMESPACE):
                 lose(name)
