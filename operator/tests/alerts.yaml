@@ -195,6 +195,22 @@ tests:
     alert_rule_test:
       - {alertname: QuorateMemoryAlmostUsed, eval_time: 4m, exp_alerts: []}
 
+  - name: the alert on the key index names the cluster and its share
+    interval: 1m
+    input_series:
+      - {series: 'quorate_index_memory_bytes{namespace="shop",cluster="demo"}', values: 80x10}
+      - {series: 'quorate_index_memory_capacity_bytes{namespace="shop",cluster="demo"}', values: 100x10}
+      - {series: 'quorate_ready{namespace="shop",cluster="demo"}', values: 1x10}
+    alert_rule_test:
+      - alertname: QuorateMemoryAlmostUsed
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo}
+            exp_annotations:
+              summary: The keys of cluster shop/demo need 80% of the memory that a member has for them.
+              action: Raise `resources.limits.memory`, or delete keys and compact the history. New keys are refused from 90 % on.
+              runbook: docs/monitoring.md#quoratememoryalmostused
+
   - name: free space below twice the reserve fires
     interval: 1m
     input_series:
