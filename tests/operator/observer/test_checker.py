@@ -21,7 +21,7 @@ class CheckerTest(unittest.TestCase):
             "forecast": {"source": "a@c1", "revision": 1}, "quotaBytes": "2Gi",
         }
         metadata = {"name": "c", "namespace": "n", "uid": "u", "resourceVersion": "1"}
-        self.cluster = {"metadata": metadata, "spec": {"config": {"quotaBytes": "2Gi"}}, "status": self.status}
+        self.cluster: Json = {"metadata": metadata, "spec": {"config": {"quotaBytes": "2Gi"}}, "status": self.status}
         self.capacity = {"storage": "10Gi"}
         reference = {"clusterRef": {"name": "c"}}
         self.observer = Observer("n", "new", None, None)
