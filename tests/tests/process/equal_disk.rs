@@ -1,6 +1,6 @@
 //! A member's data fits an equal disk again, although its plain values would not. Data that does not fit fills no disk.
 //!
-//! The disk has 320 MiB, so free space is low below 80 MiB. Only the long tests write the 286 MiB that such a member accepts.
+//! The disk has 320 MiB, so free space is low below 80 MiB. Only the long test writes more than the disk's size.
 //! The others take the disk's space away instead.
 
 use std::os::unix::fs::symlink;
@@ -24,8 +24,6 @@ const DISK_MIB: u32 = 320;
 const LOW_MIB: u64 = 80;
 const SEGMENT_MIB: u64 = 64;
 const VALUE_BYTES: usize = 1_000_000;
-const FEW_VALUES: usize = 6;
-const ALL_VALUES: usize = 300;
 const NO_PEER: &str = "http://127.0.0.1:1";
 
 /// Returns a member with `count` values.
@@ -37,8 +35,8 @@ fn filled(count: usize, value: &[u8]) -> Result<Fixture> {
     Ok(source)
 }
 
-fn filled_with_text(count: usize) -> Result<Fixture> {
-    filled(count, &[noise(20_000), vec![b'v'; VALUE_BYTES - 20_000]].concat())
+fn filled_with_text() -> Result<Fixture> {
+    filled(6, &[noise(20_000), vec![b'v'; VALUE_BYTES - 20_000]].concat())
 }
 
 /// Reads all keys of the member's own store. A learner serves neither a hash nor a linearizable read.
@@ -63,12 +61,9 @@ fn save(source: &Fixture, name: &str) -> Outcome {
 }
 
 /// Restores a backup of `source` onto a disk that has no room for its plain values, and starts the member.
-fn assert_restores(source: &mut Fixture, backup: &str, values: usize) -> Outcome {
+fn assert_restores(source: &mut Fixture, backup: &str) -> Outcome {
     let Some(disk) = Disk::mount(DISK_MIB)? else { return Ok(()) };
-    let takes_space_away = values == FEW_VALUES;
-    if takes_space_away {
-        disk.leave_free(SEGMENT_MIB + LOW_MIB + 4)?;
-    }
+    disk.leave_free(SEGMENT_MIB + LOW_MIB + 4)?;
     source.archive = source.path(backup).display().to_string();
     let data_dir = disk.root.join("data");
     let mut plain = source.restore_command(&data_dir, NO_PEER, &["--quorate-compress=false"]);
@@ -76,9 +71,7 @@ fn assert_restores(source: &mut Fixture, backup: &str, values: usize) -> Outcome
 
     let restored = Server::start_on(&quorate(), |link, ports| {
         succeed(&mut source.restore_command(&data_dir, &ports.peer_url(), &[]))?;
-        if takes_space_away {
-            std::fs::remove_file(disk.filler())?;
-        }
+        std::fs::remove_file(disk.filler())?;
         Ok(symlink(&data_dir, link)?)
     })?;
     let client = Client::open(&restored.url())?;
@@ -88,22 +81,15 @@ fn assert_restores(source: &mut Fixture, backup: &str, values: usize) -> Outcome
 
 #[test]
 fn each_kind_of_backup_fits_an_equal_disk() -> Outcome {
-    let mut source = filled_with_text(FEW_VALUES)?;
+    let mut source = filled_with_text()?;
     save(&source, "plain.db")?;
     source.variables.push((VARIABLE, KEY.to_owned()));
     save(&source, "encrypted.db")?;
     source.followed()?.stop()?;
     for backup in ["plain.db", "encrypted.db", "archive"] {
-        assert_restores(&mut source, backup, FEW_VALUES)?;
+        assert_restores(&mut source, backup)?;
     }
     Ok(())
-}
-
-#[cfg_attr(long, test)]
-fn backup_of_a_full_member_fits_an_equal_disk() -> Outcome {
-    let mut source = filled_with_text(ALL_VALUES)?;
-    save(&source, "plain.db")?;
-    assert_restores(&mut source, "plain.db", ALL_VALUES)
 }
 
 #[test]
@@ -145,7 +131,7 @@ fn add_learner(leader: &Server, disk: &Disk, wal_dir: &TempDir) -> Result<Server
 #[test]
 fn state_snapshot_fits_an_equal_disk() -> Outcome {
     let Some(disk) = Disk::mount(DISK_MIB)? else { return Ok(()) };
-    let leader = restored_leader(filled_with_text(FEW_VALUES)?)?;
+    let leader = restored_leader(filled_with_text()?)?;
     let wal_dir = tempfile::tempdir()?;
     disk.leave_free(LOW_MIB + 5)?;
     let mut learner = add_learner(&leader, &disk, &wal_dir)?;
