@@ -21,7 +21,9 @@ from typing import Any
 from kube import (
     Failure,
     annotate,
+    apply,
     check,
+    cluster,
     conditions,
     get,
     kubectl,
@@ -33,7 +35,7 @@ from kube import (
 )
 from loop_volumes import CLASS, Driver, allow_expansion, loop_class, size_bytes
 from security import changes_operator, helm, image_spec, released_chart, roll
-from successors import has_metric
+from successors import archived_cluster, has_metric, lose, put_archived
 from upgrades import last_commit
 
 MAX_SIZE = os.environ.get("GROWTH_MAX_SIZE", "4Gi")
@@ -303,3 +305,34 @@ class MaxSizeScenarios:
             check_restored(name, "restored")
             kubectl("delete", "pvc", "-l", f"quorate.io/former-cluster={former}")
         kubectl("delete", "qb", bootstrap["fromBackup"]["backupRef"]["name"])
+
+    def grown_return(self: Any) -> None:
+        """A lost cluster has outgrown its manifest. Its return by `fromNewest` waits until the spec allows larger PVCs."""
+        check(self.s3, "this scenario needs --s3")
+        name = "regrown"
+        target = self.target(name)
+        bootstrap = {"fromNewest": {"target": target}}
+        writer = Writer(name)
+        with archived_cluster(name, target, bootstrap=bootstrap, storage={"size": "1Gi"}):
+            # The archive's snapshot is then of an empty store, so only its chunks tell the size of the data.
+            put_archived(name, "red")
+            writer.fill(25 * MIB)
+            put_archived(name, "green")
+
+        def names_the_field() -> bool:
+            message = conditions(name).get("Ready", {}).get("message", "")
+            check("storage.maxSize" in message, describe(name))
+            return True
+
+        # 110Mi have a quota of 22Mi.
+        apply(cluster(name, 1, bootstrap=bootstrap, storage={"size": "100Mi", "maxSize": "110Mi"}))
+        try:
+            until(180, "the restore waits, and names the field to raise", names_the_field)
+            check(f"{name}-0" not in pods(name), f"a member has started although the data does not fit: {describe(name)}")
+            patch(name, {"storage": {"maxSize": "1Gi"}})
+            ready(name, 180)
+            writer.host = ""
+            writer.fill(writer.sizes()[0] + MIB)
+            writer.check_keys()
+        finally:
+            lose(name)

@@ -793,7 +793,7 @@ GROUPS = [
     ["lost_objects", "quiet_scaling", "small_volume", "derived_quota", "fresh_forecast"],
     ["compact_when_full"],
     ["rewritten_config_map"],
-    ["grown_restore"],
+    ["grown_restore", "grown_return"],
     ["grow_volumes"],
     ["kamaji"],
     ["grow_first"],
@@ -835,7 +835,7 @@ NEED_LAB = [
     "stranded_restore_in_place", "mistyped_class_in_roll",
     "slow_pull", "namesake", "new_credentials",
     "change_class", "mistyped_class", "mistyped_size", "recurring_mount_failure",
-    "cut_off_by_default", "untried_class", "queued_replacement", "grow_volumes", "grown_restore",
+    "cut_off_by_default", "untried_class", "queued_replacement", "grow_volumes", "grown_restore", "grown_return",
 ]
 # These start dozens of clusters or write gigabytes, so they run only if the command line names them.
 LARGE = ["idle", "fleet", "grow_volumes"]
