@@ -7,7 +7,7 @@ use kube::{Api, Client, Resource};
 use crate::api::v1alpha1::Image;
 
 /// Names the operator in the managed fields of objects.
-pub const MANAGER: &str = "quorate-operator";
+pub(crate) const MANAGER: &str = "quorate-operator";
 
 pub struct Context {
     pub client: Client,
@@ -22,7 +22,7 @@ pub struct Context {
 
 impl Context {
     /// Returns the objects of one kind that this process looks after.
-    pub fn watched<K>(&self) -> Api<K>
+    pub(crate) fn watched<K>(&self) -> Api<K>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
     {
@@ -55,8 +55,13 @@ impl Context {
     }
 
     /// Publishes an Event about an object. A failure is only logged.
-    pub async fn publish<K>(&self, object: &K, type_: EventType, reason: &str, mut note: String)
-    where
+    pub(crate) async fn publish<K>(
+        &self,
+        object: &K,
+        type_: EventType,
+        reason: &str,
+        mut note: String,
+    ) where
         K: Resource<DynamicType = ()>,
     {
         /// The API server refuses longer actions.

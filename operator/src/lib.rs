@@ -4,6 +4,8 @@
 //! reading there, because its `mod.rs` shows a whole reconcile. `backup` runs the backup Jobs. `controller` calls both
 //! whenever an object changes. `plugin` has the commands of `kubectl quorate`.
 //!
+//! The crate exports only what a binary or a test uses, so that the compiler reports dead code.
+//!
 //! Imports point down this list and form no cycle. The test `tidy` checks that, and that no module below the line does I/O.
 //!
 //! ```text
@@ -30,9 +32,9 @@
 //! ```
 
 pub mod api;
-pub mod backup;
+mod backup;
 mod cache;
-pub mod cluster;
+mod cluster;
 mod conditions;
 pub mod context;
 pub mod controller;
@@ -53,7 +55,8 @@ pub mod telemetry;
 #[cfg(test)]
 mod tests;
 mod user_secrets;
-pub mod values;
+mod values;
 mod watches;
 
+pub use backup::job::CONTAINER as JOB_CONTAINER;
 pub use plugin::run_plugin;

@@ -16,30 +16,30 @@ use tokio::task::JoinSet;
 
 use crate::rights;
 
-pub static RECONCILE_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
+pub(crate) static RECONCILE_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "Duration of one reconcile of one cluster";
     register_histogram!("quorate_operator_reconcile_seconds", help).expect("the name is unique")
 });
-pub static STEPS: LazyLock<IntCounterVec> = LazyLock::new(|| {
+pub(crate) static STEPS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     let help = "Steps that could affect a quorum";
     register_int_counter_vec!("quorate_operator_steps_total", help, &["reason", "result"])
         .expect("the name is unique")
 });
 /// Members that serve, by cluster.
-pub static READY_MEMBERS: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+pub(crate) static READY_MEMBERS: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     let help = "Members that vote and serve clients";
     let labels = &["namespace", "cluster"];
     register_int_gauge_vec!("quorate_cluster_ready_members", help, labels)
         .expect("the name is unique")
 });
-pub static WANTED_MEMBERS: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+pub(crate) static WANTED_MEMBERS: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     let help = "Members that the spec of the cluster asks for";
     let labels = &["namespace", "cluster"];
     register_int_gauge_vec!("quorate_cluster_wanted_members", help, labels)
         .expect("the name is unique")
 });
 /// 1 for each cluster that serves, otherwise 0.
-pub static AVAILABLE: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+pub(crate) static AVAILABLE: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     let help = "Whether a quorum of the members serves";
     let labels = &["namespace", "cluster"];
     register_int_gauge_vec!("quorate_cluster_available", help, labels).expect("the name is unique")
@@ -49,7 +49,7 @@ pub(crate) static OPEN: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     let labels = &["namespace", "cluster"];
     register_int_gauge_vec!("quorate_cluster_open", help, labels).expect("the name is unique")
 });
-pub static CERTIFICATE_EXPIRY: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+pub(crate) static CERTIFICATE_EXPIRY: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     let help = "Earliest expiry of a certificate in the cluster's Secrets or in use by a member";
     let labels = &["namespace", "cluster"];
     register_int_gauge_vec!("quorate_cluster_certificate_expiry_timestamp_seconds", help, labels)
@@ -190,7 +190,7 @@ pub fn stand_by() {
 }
 
 /// Removes the numbers of a cluster that does not exist any more.
-pub fn forget_cluster(namespace: &str, name: &str) {
+pub(crate) fn forget_cluster(namespace: &str, name: &str) {
     for numbers in cluster_gauges() {
         // Fails if the cluster has no numbers.
         let _ = numbers.remove_label_values(&[namespace, name]);

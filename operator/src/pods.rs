@@ -94,7 +94,7 @@ pub(crate) fn sets_variable(settings: &PodSettings, name: &str) -> bool {
     settings.pod_template.env.iter().any(|variable| variable.name == name)
 }
 
-pub(crate) fn security() -> PodSecurityContext {
+fn security() -> PodSecurityContext {
     PodSecurityContext {
         run_as_non_root: Some(true),
         run_as_user: Some(USER),
@@ -109,7 +109,7 @@ pub(crate) fn security() -> PodSecurityContext {
     }
 }
 
-pub(crate) fn container_security() -> SecurityContext {
+fn container_security() -> SecurityContext {
     SecurityContext {
         allow_privilege_escalation: Some(false),
         read_only_root_filesystem: Some(true),

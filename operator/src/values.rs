@@ -30,7 +30,7 @@ pub(crate) fn number(quantity: &Quantity) -> Option<f64> {
 }
 
 /// Returns the bytes of a quantity like `8Gi`, `1.5G` or `1000`.
-pub fn bytes(quantity: &Quantity) -> Option<u64> {
+pub(crate) fn bytes(quantity: &Quantity) -> Option<u64> {
     // In binary, 8.3 times a billion is slightly more than 8,300 million.
     let total = (number(quantity)? - 1e-3).ceil();
     #[expect(
@@ -75,10 +75,10 @@ pub(crate) fn duration(text: &str) -> Option<Duration> {
 }
 
 /// Major and minor version.
-pub type Version = (u32, u32);
+pub(crate) type Version = (u32, u32);
 
 /// Reads a tag like `1.2.3` or `v1.2`. Other tags name no version.
-pub fn version(tag: &str) -> Option<Version> {
+pub(crate) fn version(tag: &str) -> Option<Version> {
     let mut numbers = tag.strip_prefix('v').unwrap_or(tag).split(['.', '-', '+']);
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
@@ -86,7 +86,7 @@ pub fn version(tag: &str) -> Option<Version> {
 /// Returns why a cluster cannot run the version of a tag.
 ///
 /// The members of a cluster may differ by one minor version. Once all of them run a version, their data may need it.
-pub fn refuse_version(tag: &str, cluster: Version) -> Option<String> {
+pub(crate) fn refuse_version(tag: &str, cluster: Version) -> Option<String> {
     let (major, minor) = cluster;
     let wanted = version(tag)?;
     if wanted < cluster {
@@ -112,7 +112,7 @@ pub(crate) fn tag_of(image: &str) -> Option<String> {
 }
 
 /// Returns whether a text is a lowercase DNS name, as the names of objects are.
-pub fn is_object_name(name: &str) -> bool {
+pub(crate) fn is_object_name(name: &str) -> bool {
     let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
     let is_label = |label: &str| {
         !label.is_empty() && label.trim_matches('-') == label && label.bytes().all(is_allowed)

@@ -4,7 +4,7 @@
 //! Existing objects carry these keys, so a key never changes.
 
 /// Prefix of the operator's annotations and labels.
-pub const DOMAIN: &str = "quorate.io";
+pub(crate) const DOMAIN: &str = "quorate.io";
 
 /// The field by which the API server selects the users, quotas and schedules of a cluster.
 pub(crate) const CLUSTER_FIELD: &str = "spec.clusterRef.name";
@@ -17,21 +17,21 @@ pub(crate) fn is_own(key: &str) -> bool {
 // --- Requests: annotations that you set on a QuorateCluster ---
 
 /// Restarts all members, one at a time. The value is a time, as `kubectl rollout restart` has it.
-pub const RESTART: &str = "quorate.io/restart";
+pub(crate) const RESTART: &str = "quorate.io/restart";
 /// Replaces the member with this ID by one with an empty PVC.
-pub const REPLACE_MEMBER: &str = "quorate.io/replace-member";
+pub(crate) const REPLACE_MEMBER: &str = "quorate.io/replace-member";
 /// Starts the cluster with this ID again from one survivor.
-pub const RECOVER_QUORUM: &str = "quorate.io/recover-quorum";
+pub(crate) const RECOVER_QUORUM: &str = "quorate.io/recover-quorum";
 /// Replaces the CAs with these fingerprints, which commas separate.
-pub const ROTATE_CA: &str = "quorate.io/rotate-ca";
+pub(crate) const ROTATE_CA: &str = "quorate.io/rotate-ca";
 /// Takes over the PVCs and the ownerless objects of the deleted cluster with this UID. Take the UID from the PVCs'
 /// label `quorate.io/cluster-uid`, not from the new cluster.
-pub const ADOPT_CLAIMS: &str = "quorate.io/adopt-claims";
+pub(crate) const ADOPT_CLAIMS: &str = "quorate.io/adopt-claims";
 /// Adopts the PVCs that were copied from the cluster with this UID, and makes them an independent cluster.
-pub const SEPARATE_COPY: &str = "quorate.io/separate-copy";
+pub(crate) const SEPARATE_COPY: &str = "quorate.io/separate-copy";
 /// Restores a backup under the same name, if the cluster has the ID that the value names. The operator repeats the
 /// annotation on the PVC into which it restores.
-pub const RESTORE: &str = "quorate.io/restore";
+pub(crate) const RESTORE: &str = "quorate.io/restore";
 /// Chooses the backup from which a new cluster starts. The value is `UID/ID` or `UID/empty`, with the UID of this cluster.
 pub(crate) const START_FROM: &str = "quorate.io/start-from";
 /// Lets the cluster with this UID keep the data of `bootstrap.fromBackup`, although a newer backup exists.
@@ -55,19 +55,19 @@ pub(crate) const SECRET_FOR: &str = "quorate.io/secret-for";
 /// On the pods, PVCs and other objects of a cluster: the cluster's name.
 pub const CLUSTER_LABEL: &str = "quorate.io/cluster";
 /// On a PVC: the UID of the cluster object that made or adopted it. A backup Job and the backup of a schedule have this key as an annotation.
-pub const CLUSTER_UID_LABEL: &str = "quorate.io/cluster-uid";
+pub(crate) const CLUSTER_UID_LABEL: &str = "quorate.io/cluster-uid";
 /// On a PVC: the ID of the cluster whose data a restore has replaced. The operator never deletes such a PVC.
-pub const FORMER_CLUSTER: &str = "quorate.io/former-cluster";
+pub(crate) const FORMER_CLUSTER: &str = "quorate.io/former-cluster";
 /// On a PVC: `true` while a restore under the same name fills it.
-pub const STAGED: &str = "quorate.io/staged";
+pub(crate) const STAGED: &str = "quorate.io/staged";
 /// On a member's pod: a hash of its settings. A restore Job has this key as an annotation.
-pub const TEMPLATE_LABEL: &str = "quorate.io/template";
+pub(crate) const TEMPLATE_LABEL: &str = "quorate.io/template";
 /// On a member's pod: whether TLS is `Allowed` or `Required` for clients. Its PVC has this key as an annotation.
-pub const CLIENT_TLS_LABEL: &str = "quorate.io/client-tls";
+pub(crate) const CLIENT_TLS_LABEL: &str = "quorate.io/client-tls";
 /// On a member's pod: whether TLS is `Allowed` or `Required` for peers. Its PVC has this key as an annotation.
-pub const PEER_TLS_LABEL: &str = "quorate.io/peer-tls";
+pub(crate) const PEER_TLS_LABEL: &str = "quorate.io/peer-tls";
 /// On a member's pod: `Optional` if clients need no certificate. Its PVC has this key as an annotation.
-pub const CLIENT_CERT_LABEL: &str = "quorate.io/client-cert";
+pub(crate) const CLIENT_CERT_LABEL: &str = "quorate.io/client-cert";
 /// On a member's pod: `false` while the client Service leaves out the member for its slow disk, a partition or its removal, otherwise `true`.
 pub(crate) const SERVING_LABEL: &str = "quorate.io/serving";
 /// On a member's pod: the time at which its label `quorate.io/serving` became `false`.
@@ -75,9 +75,9 @@ pub(crate) const LEFT_SERVICE_ANNOTATION: &str = "quorate.io/left-service";
 /// On a member's pod: the time at which the operator asked the member to move its clients away, before its removal or in a partition.
 pub(crate) const MOVE_CLIENTS: &str = "quorate.io/move-clients";
 /// On Jobs and backups: the schedule that made them.
-pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
+pub(crate) const SCHEDULE_LABEL: &str = "quorate.io/schedule";
 /// On Jobs: the backup that they verify.
-pub const VERIFIES_LABEL: &str = "quorate.io/verifies";
+pub(crate) const VERIFIES_LABEL: &str = "quorate.io/verifies";
 /// On Jobs: the schedule whose backup they verify.
 pub(crate) const VERIFIES_FOR_LABEL: &str = "quorate.io/verifies-for";
 /// On Jobs: the cluster whose newest backup they look for, without restoring it.
@@ -87,27 +87,27 @@ pub(crate) const VERIFIES_ARCHIVE_LABEL: &str = "quorate.io/verifies-archive";
 /// On Jobs: the schedule whose target they check.
 pub(crate) const CHECKS_LABEL: &str = "quorate.io/checks";
 /// On an archiver and its pod: the name of the schedule.
-pub const ARCHIVER_LABEL: &str = "quorate.io/archiver";
+pub(crate) const ARCHIVER_LABEL: &str = "quorate.io/archiver";
 /// On a pod that shares a target PVC with an archiver: a hash of the PVC's name, which may be too long for a label.
-pub const VOLUME_LABEL: &str = "quorate.io/backup-volume";
+pub(crate) const VOLUME_LABEL: &str = "quorate.io/backup-volume";
 
 // --- Records: annotations that the operator writes ---
 
 /// On a cluster: the image that the operator chose when the cluster was new, for what the spec leaves out.
-pub const IMAGE: &str = "quorate.io/image";
+pub(crate) const IMAGE: &str = "quorate.io/image";
 /// On a cluster: further settings that the operator chose when the cluster was new.
-pub const DEFAULTS: &str = "quorate.io/defaults";
+pub(crate) const DEFAULTS: &str = "quorate.io/defaults";
 /// On a cluster: the operator's DNS domain when the cluster was new, unless that is `cluster.local`.
 pub(crate) const CLUSTER_DOMAIN: &str = "quorate.io/cluster-domain";
 /// On a cluster: the revision and the hashes of the etcd that `kubectl quorate import` has saved, or `preparing`.
-pub const IMPORT: &str = "quorate.io/import";
+pub(crate) const IMPORT: &str = "quorate.io/import";
 /// On a cluster: the flags of the `kubectl quorate restore` that has created it, until that command has ended.
 pub(crate) const CREATED_BY_RESTORE: &str = "quorate.io/created-by-restore";
 /// On the StatefulSet: the annotations of the cluster that shape its pods, and the known times of `kubectl rollout restart`, as JSON.
 pub(crate) const COPY: &str = "quorate.io/cluster-annotations";
 /// On the StatefulSet: the last pod template that all members ran. During a rolling update, the operator puts this
 /// template back between restarts, so that a pod that is deleted by accident does not get untested settings.
-pub const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
+pub(crate) const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
 /// On the StatefulSet: the pod template as the operator has last written it. The operator puts it back after an edit.
 pub(crate) const WRITTEN_TEMPLATE: &str = "quorate.io/written-template";
 /// On the StatefulSet: the PVC size, owner and `commonMetadata` for which the operator recreated it. Without this record,
@@ -127,25 +127,25 @@ pub(crate) const QUOTA_RECORD: &str = "quorate.io/backend-quota";
 /// On a PVC: its member has last responded as a release before 0.9, which needs a restart for another quota.
 pub(crate) const QUOTA_BY_FLAG: &str = "quorate.io/quota-by-flag";
 /// On a PVC: the member that stored its data there.
-pub const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
+pub(crate) const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
 /// On a PVC: the bytes to which the operator has last set its request. The operator lowers no other request.
 /// On the pod of a restore Job: the size of the PVC that it fills.
 pub(crate) const REQUESTED_BYTES: &str = "quorate.io/requested-bytes";
 /// On a PVC: the image tag with which its member last answered.
-pub const TAG_ANNOTATION: &str = "quorate.io/image-tag";
+pub(crate) const TAG_ANNOTATION: &str = "quorate.io/image-tag";
 /// On a PVC: the settings such as `config.compactWhenFull` that its cluster has on, as JSON. A cluster that adopts the PVC
 /// takes them as its defaults.
 pub(crate) const SWITCHES_ANNOTATION: &str = "quorate.io/config-switches";
 /// On a PVC: its member has last reported a compressed state store, which release 0.7 cannot open.
 pub(crate) const COMPRESSED_ANNOTATION: &str = "quorate.io/compressed";
 /// On a PVC: the lost node that its pod needs, and the time of the loss.
-pub const LOST_NODE_ANNOTATION: &str = "quorate.io/lost-node";
+pub(crate) const LOST_NODE_ANNOTATION: &str = "quorate.io/lost-node";
 /// On a PVC: the first failure to attach or mount its volume since the last mount, as JSON.
 pub(crate) const VOLUME_FAILURE: &str = "quorate.io/volume-failure";
 /// `suspect` if the member has served from an old copy of this volume, and `own-writes` if it may have writes that its peers lack.
 pub(crate) const ROLLED_BACK_ANNOTATION: &str = "quorate.io/rolled-back";
 /// On a PVC: the namespace in which its member last answered.
-pub const NAMESPACE_ANNOTATION: &str = "quorate.io/namespace";
+pub(crate) const NAMESPACE_ANNOTATION: &str = "quorate.io/namespace";
 /// On a PVC: the UID of the cluster from which it was adopted.
 pub(crate) const ADOPTED_FROM: &str = "quorate.io/adopted-from";
 /// On a restored PVC: the lowest revision that its data can have.
@@ -204,6 +204,6 @@ pub const CLIENT_PORT: u16 = 2379;
 /// Members serve each other.
 pub const PEER_PORT: u16 = 2380;
 /// Members with client TLS serve probes and metrics in plaintext, because the kubelet has no client certificate.
-pub const METRICS_PORT: u16 = 2381;
+pub(crate) const METRICS_PORT: u16 = 2381;
 /// An archiver serves `/status` and `/metrics`.
 pub const ARCHIVER_PORT: u16 = 2381;

@@ -8,7 +8,3 @@ pub mod v1alpha1;
 pub(crate) mod yaml;
 
 pub use crds::crds;
-pub use keys::{
-    ADOPT_CLAIMS, DEFAULTS, DOMAIN, IMAGE, RECOVER_QUORUM, REPLACE_MEMBER, RESTART, ROTATE_CA,
-    SEPARATE_COPY,
-};

@@ -19,11 +19,10 @@ use quorate_proto::jobs::{
     KEY_VARIABLE, LINEAGE_VARIABLE, OWNER_VARIABLE, READABLE_BY_ALL_VARIABLE, REFUSES_KEY_VARIABLE,
     REFUSES_PLAINTEXT_VARIABLE, REFUSES_STALE_VARIABLE, REPORT_VARIABLE, UNPREFIXED_VARIABLE,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::settings;
 use crate::api::keys::{CLIENT_PORT, SCRATCH, VOLUME_LABEL};
-pub use crate::api::keys::{SCHEDULE_LABEL, VERIFIES_LABEL};
 use crate::api::v1alpha1::{
     Encryption, Image, PodSettings, QuorateBackupSchedule, QuorateCluster, ReplacedId, SecretEntry,
     Store, Target,
@@ -50,19 +49,19 @@ pub(super) const ARCHIVE_FLAG: &str = "--archive=";
 const ENCRYPT_FLAG: &str = "--encrypt";
 
 /// In the arguments of a container, Kubernetes replaces it with the name of the Job.
-pub const JOB_NAME: &str = "$(JOB_NAME)";
+pub(crate) const JOB_NAME: &str = "$(JOB_NAME)";
 /// As [`JOB_NAME`]. The Jobs of a copied CronJob have the names of the original's Jobs, but not their UIDs.
 pub(super) const JOB_UID: &str = "$(JOB_UID)";
 
 /// Returns a name for the file of a backup. `maker` is the backup or its schedule.
 ///
 /// Other clusters may save backups of the same name to the same folder, so the name has a part of the UID.
-pub fn file_name(backup: &str, maker: &impl ResourceExt) -> String {
+pub(crate) fn file_name(backup: &str, maker: &impl ResourceExt) -> String {
     format!("{backup}-{:.8}", maker.uid().unwrap_or_default())
 }
 
 /// Returns the URL or the path of the snapshot in the file with this name, which lacks `.db`.
-pub fn location(target: &Target, name: &str) -> String {
+pub(crate) fn location(target: &Target, name: &str) -> String {
     path(target, &format!("{name}.db"))
 }
 
@@ -82,11 +81,6 @@ pub(crate) fn path(target: &Target, name: &str) -> String {
             join(VOLUME.to_owned(), volume_claim.as_ref().map_or("", |claim| &claim.path))
         }
     }
-}
-
-/// Returns the arguments that save the cluster's keys to `location`.
-pub fn save(cluster: &str, location: &str) -> Vec<String> {
-    save_from(&plain_endpoint(cluster), location)
 }
 
 pub(crate) fn plain_endpoint(cluster: &str) -> String {
@@ -251,7 +245,7 @@ pub(crate) fn endpoint(pod: &PodSpec) -> Option<String> {
 }
 
 /// Returns the location to which a Job saves.
-pub fn saved_to(job: &Job) -> Option<String> {
+pub(crate) fn saved_to(job: &Job) -> Option<String> {
     let location = escaped_operand(pod(job)?, "save")?;
     let (name, uid) = (job.name_any(), job.uid().unwrap_or_default());
     Some(pods::expanded(location, &[(JOB_NAME, &name), (JOB_UID, &uid)]))
@@ -270,11 +264,11 @@ pub(super) fn key_of(pod: &PodSpec) -> Option<Encryption> {
 }
 
 /// Returns the arguments that read the whole snapshot at `location`.
-pub fn verify(location: &str) -> Vec<String> {
+pub(crate) fn verify(location: &str) -> Vec<String> {
     vec!["verify".into(), location.into()]
 }
 
-pub fn delete(location: &str) -> Vec<String> {
+pub(crate) fn delete(location: &str) -> Vec<String> {
     vec!["delete".into(), location.into()]
 }
 
@@ -437,16 +431,6 @@ fn key_variable(key: &Encryption) -> EnvVar {
     EnvVar { name: KEY_VARIABLE.to_owned(), value: None, value_from }
 }
 
-/// Returns the security settings of all pods that use the cluster's image.
-pub fn pod_security() -> Value {
-    json!(pods::security())
-}
-
-/// Returns the security settings of the containers in these pods.
-pub fn container_security() -> Value {
-    json!(pods::container_security())
-}
-
 /// Returns the variables for the target, and the name of the Secret with the credentials.
 fn access(target: &Target) -> (Vec<EnvVar>, Option<&str>) {
     let mut env = Vec::new();
@@ -478,6 +462,8 @@ fn access(target: &Target) -> (Vec<EnvVar>, Option<&str>) {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
     use crate::api::v1alpha1::{S3, VolumeClaim};
 

@@ -23,7 +23,7 @@ mod cron;
 mod execute;
 pub(crate) mod forecast;
 mod health;
-pub mod job;
+pub(crate) mod job;
 mod legacy;
 mod names;
 mod observe;

@@ -85,21 +85,21 @@ pub(crate) fn may_read_quota_file(spec: &ClusterSpec) -> bool {
 
 /// The part of the spec that decides about steps.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DesiredMembers {
-    pub replicas: u32,
-    pub hibernated: bool,
+pub(crate) struct DesiredMembers {
+    pub(crate) replicas: u32,
+    pub(crate) hibernated: bool,
     /// Hash of all settings that shape a pod.
-    pub template: String,
+    pub(crate) template: String,
     /// Whether the spec has a validation error. The operator then creates no cluster, and gives no pod a new template.
-    pub is_refused: bool,
+    pub(crate) is_refused: bool,
     /// Whether the operator replaces a member whose data or node is lost.
-    pub repairs: bool,
+    pub(crate) repairs: bool,
     /// The time after which an unready node counts as lost.
-    pub repair_after: Duration,
+    pub(crate) repair_after: Duration,
     /// The member that a user has asked to replace.
-    pub replace_member: Option<Id>,
+    pub(crate) replace_member: Option<Id>,
     /// The lost cluster that a user has asked to recover from a survivor.
-    pub recover: Option<Id>,
+    pub(crate) recover: Option<Id>,
 }
 
 impl Cluster {
@@ -225,7 +225,7 @@ pub(crate) fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
 
 /// The schemes that a port accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Schemes {
+pub(crate) enum Schemes {
     #[default]
     Plain,
     Both,
@@ -233,7 +233,7 @@ pub enum Schemes {
 }
 
 impl Schemes {
-    pub fn has_tls(self) -> bool {
+    pub(crate) fn has_tls(self) -> bool {
         self != Self::Plain
     }
 
@@ -248,20 +248,20 @@ impl Schemes {
 
 /// The TLS settings of a pod template. The default is the template of version 0.1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ports {
-    pub client: Schemes,
-    pub peer: Schemes,
+pub(crate) struct Ports {
+    pub(crate) client: Schemes,
+    pub(crate) peer: Schemes,
     /// Whether the client port admits TLS clients without a certificate.
-    pub is_cert_optional: bool,
+    pub(crate) is_cert_optional: bool,
 }
 
 impl Ports {
-    pub fn has_tls(self) -> bool {
+    pub(crate) fn has_tls(self) -> bool {
         self.client.has_tls() || self.peer.has_tls()
     }
 
     /// Returns the labels of a pod, which are also the annotations of its PVC. `None` marks an absent label.
-    pub fn labels(self) -> [(&'static str, Option<&'static str>); 3] {
+    pub(crate) fn labels(self) -> [(&'static str, Option<&'static str>); 3] {
         [
             (CLIENT_TLS_LABEL, self.client.label()),
             (PEER_TLS_LABEL, self.peer.label()),
@@ -269,7 +269,7 @@ impl Ports {
         ]
     }
 
-    pub fn from_labels(labels: &BTreeMap<String, String>) -> Self {
+    pub(crate) fn from_labels(labels: &BTreeMap<String, String>) -> Self {
         let schemes = |key| {
             let is_named = |one: &Schemes| one.label() == labels.get(key).map(String::as_str);
             [Schemes::Both, Schemes::Tls].into_iter().find(is_named).unwrap_or_default()

@@ -21,7 +21,7 @@ use crate::values::hash;
 pub(crate) const FORMER_UID: &str = "former-";
 
 /// Counts the restores under the same name.
-pub type Generation = u32;
+pub(crate) type Generation = u32;
 
 /// Returns the name of the template for PVCs. Release 0.2 ignores all PVCs whose names do not begin with `data`.
 pub(crate) fn template_name(generation: Generation) -> String {
@@ -38,8 +38,7 @@ pub(crate) fn generation_of(template: &str) -> Option<Generation> {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Role {
+pub(crate) enum Role {
     #[default]
     Live,
     /// No member has ever run on this PVC.
@@ -49,28 +48,27 @@ pub enum Role {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Volume {
-    pub name: String,
-    pub uid: String,
+pub(crate) struct Volume {
+    pub(crate) name: String,
+    pub(crate) uid: String,
     /// The resource version.
-    pub version: String,
-    pub generation: Generation,
-    pub ordinal: Ordinal,
-    pub role: Role,
+    pub(crate) version: String,
+    pub(crate) generation: Generation,
+    pub(crate) ordinal: Ordinal,
+    pub(crate) role: Role,
     /// Whether this cluster object made or adopted the PVC.
-    pub is_own: bool,
-    pub is_terminating: bool,
+    pub(crate) is_own: bool,
+    pub(crate) is_terminating: bool,
     /// Whether a member has responded while it ran on this PVC.
-    pub has_served: bool,
+    pub(crate) has_served: bool,
     /// Set on the PVC to which a restore writes.
-    pub origin: Option<Origin>,
+    pub(crate) origin: Option<Origin>,
     /// The text of the request that has replaced the data on this PVC.
-    pub replaced_by: Option<String>,
+    pub(crate) replaced_by: Option<String>,
     /// Set on a former PVC once a Job has read it.
-    pub last_entry: Option<LastEntry>,
+    pub(crate) last_entry: Option<LastEntry>,
     /// The hashes of the requests that have failed while this PVC was live, the oldest first.
-    pub failed_requests: Vec<String>,
+    pub(crate) failed_requests: Vec<String>,
 }
 
 impl Volume {
@@ -81,27 +79,25 @@ impl Volume {
 
 /// The restore that fills a PVC.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Origin {
+pub(crate) struct Origin {
     /// The text of the request.
-    pub request: String,
-    pub replaces: Option<Id>,
+    pub(crate) request: String,
+    pub(crate) replaces: Option<Id>,
     /// The restored data has at least this revision.
-    pub min_revision: i64,
+    pub(crate) min_revision: i64,
 }
 
 /// The end of the Raft log of a stopped member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct LastEntry {
-    pub cluster: Id,
-    pub term: u64,
-    pub index: u64,
+pub(crate) struct LastEntry {
+    pub(crate) cluster: Id,
+    pub(crate) term: u64,
+    pub(crate) index: u64,
 }
 
 impl LastEntry {
     /// Reads the result of `quorate snapshot last-entry`.
-    pub fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let [cluster, term, index] = text.split_whitespace().collect::<Vec<_>>()[..] else {
             return None;
         };
@@ -117,15 +113,14 @@ impl fmt::Display for LastEntry {
 }
 
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct Inventory {
-    pub volumes: Vec<Volume>,
+pub(crate) struct Inventory {
+    pub(crate) volumes: Vec<Volume>,
     /// The generation that the cluster's StatefulSet mounts.
-    pub of_set: Option<Generation>,
+    pub(crate) of_set: Option<Generation>,
     /// The lowest generation that a member's pod mounts.
-    pub of_pods: Option<Generation>,
+    pub(crate) of_pods: Option<Generation>,
     /// The cluster ID in the status.
-    pub recorded_id: Option<Id>,
+    pub(crate) recorded_id: Option<Id>,
 }
 
 impl Inventory {
@@ -134,7 +129,7 @@ impl Inventory {
     }
 
     /// Returns the generation on which the cluster should run: the newest live one.
-    pub fn current(&self) -> Generation {
+    pub(crate) fn current(&self) -> Generation {
         // The PVCs of another cluster object never stop a StatefulSet. Without one, they await adoption.
         let counts = |volume: &&Volume| match volume.is_terminating {
             true => volume.is_own && volume.has_served,
@@ -145,7 +140,7 @@ impl Inventory {
     }
 
     /// Returns the generation on which members may run now. `Observed::claims` has only the PVCs of this generation.
-    pub fn running(&self) -> Generation {
+    pub(crate) fn running(&self) -> Generation {
         let current = self.current();
         let of_pods = self.of_pods.filter(|it| *it < current && self.owns_current());
         self.of_set.or(of_pods).unwrap_or(current)
@@ -162,7 +157,7 @@ impl Inventory {
     }
 
     /// Returns whether the former members are gone, and the status lacks the ID of the restored cluster.
-    pub fn is_starting(&self) -> bool {
+    pub(crate) fn is_starting(&self) -> bool {
         let Some((volume, origin)) = self.restored() else { return false };
         let is_former = |id| origin.replaces == Some(id) || self.former_clusters().contains(&id);
         self.running() == self.current()
@@ -171,7 +166,7 @@ impl Inventory {
     }
 
     /// Returns the ID that the members on the running generation have, if it is known.
-    pub fn cluster_id(&self) -> Option<Id> {
+    pub(crate) fn cluster_id(&self) -> Option<Id> {
         self.recorded_id.filter(|_| !self.is_starting())
     }
 
@@ -190,17 +185,15 @@ impl Inventory {
 
 /// A request to restore, from the annotation `restore`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Request {
-    pub text: String,
+pub(crate) struct Request {
+    pub(crate) text: String,
     /// `None` if the text is invalid.
-    pub replaces: Option<Id>,
-    pub source: Source,
+    pub(crate) replaces: Option<Id>,
+    pub(crate) source: Source,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Source {
+pub(crate) enum Source {
     /// A snapshot or an archive.
     #[default]
     Backup,
@@ -214,23 +207,23 @@ pub enum Source {
 
 /// The one Job of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Job {
-    pub uid: String,
+pub(crate) struct Job {
+    pub(crate) uid: String,
     /// The UID of the PVC that the Job fills, or whose last entry it reads.
-    pub volume: String,
+    pub(crate) volume: String,
     /// `None` while the Job runs.
-    pub has_succeeded: Option<bool>,
+    pub(crate) has_succeeded: Option<bool>,
     /// The result, the error message, or the reason why the Job's pod does not start.
-    pub message: Option<String>,
+    pub(crate) message: Option<String>,
     /// Whether the Job has reported that auth is on in the data that it has restored.
-    pub has_auth: bool,
+    pub(crate) has_auth: bool,
     /// Set if the Job has found the backup of the present request too large for its staged PVC.
     pub(crate) shortage: Option<Shortage>,
 }
 
+#[cfg(test)]
 impl Job {
-    pub fn running(uid: String, volume: String) -> Self {
+    pub(crate) fn running(uid: String, volume: String) -> Self {
         Self { uid, volume, has_succeeded: None, message: None, has_auth: false, shortage: None }
     }
 }
@@ -246,13 +239,12 @@ pub(crate) enum Shortage {
 
 /// Everything that a restore under the same name depends on.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct Replacement {
-    pub inventory: Inventory,
-    pub request: Option<Request>,
-    pub job: Option<Job>,
+pub(crate) struct Replacement {
+    pub(crate) inventory: Inventory,
+    pub(crate) request: Option<Request>,
+    pub(crate) job: Option<Job>,
     /// The result of the previous decision.
-    pub reported: Option<RestoreStatus>,
+    pub(crate) reported: Option<RestoreStatus>,
     /// No member has reported a higher revision, now or earlier.
-    pub highest_revision: i64,
+    pub(crate) highest_revision: i64,
 }

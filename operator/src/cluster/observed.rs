@@ -11,11 +11,11 @@ use k8s_openapi::jiff::Timestamp;
 
 use crate::api::v1alpha1::Snapshot;
 
-pub type Ordinal = u32;
+pub(crate) type Ordinal = u32;
 
 /// ID of a member or a cluster. It prints as `etcdctl` does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Id(pub u64);
+pub(crate) struct Id(pub u64);
 
 impl fmt::Display for Id {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -33,67 +33,67 @@ impl std::str::FromStr for Id {
 
 /// One observation. Everything in it was read after the cluster object.
 #[derive(Clone, Debug, Default)]
-pub struct Observed {
+pub(crate) struct Observed {
     /// The ID that the status of the cluster object records. None until the cluster has formed.
-    pub cluster_id: Option<Id>,
+    pub(crate) cluster_id: Option<Id>,
     /// Whether a StatefulSet that this cluster does not own has its name.
-    pub is_name_taken: bool,
+    pub(crate) is_name_taken: bool,
     /// Whether the ConfigMap exists that lets one member form a new cluster.
-    pub seed_exists: bool,
-    pub recovery: Option<Recovery>,
+    pub(crate) seed_exists: bool,
+    pub(crate) recovery: Option<Recovery>,
     /// Set while a new cluster gets its keys from a backup.
-    pub restore: Option<Restore>,
-    pub set: Option<Set>,
-    pub pods: BTreeMap<Ordinal, Pod>,
-    pub claims: BTreeMap<Ordinal, Claim>,
-    pub members: Vec<Member>,
+    pub(crate) restore: Option<Restore>,
+    pub(crate) set: Option<Set>,
+    pub(crate) pods: BTreeMap<Ordinal, Pod>,
+    pub(crate) claims: BTreeMap<Ordinal, Claim>,
+    pub(crate) members: Vec<Member>,
     /// Whether a quorum has confirmed `members`. If not, the list comes from any member that responded, and may be
     /// stale.
-    pub has_quorum: bool,
+    pub(crate) has_quorum: bool,
     /// The responses to `Maintenance.Status`.
-    pub reports: BTreeMap<Ordinal, Report>,
+    pub(crate) reports: BTreeMap<Ordinal, Report>,
     /// The other namespace whose pods the member list names. `members` then have the ordinals of those pods.
-    pub copied_from: Option<String>,
+    pub(crate) copied_from: Option<String>,
     /// Pairs of a member and a peer to which it has no connection. Read only during a roll.
-    pub disconnected: BTreeSet<(Id, Id)>,
+    pub(crate) disconnected: BTreeSet<(Id, Id)>,
 }
 
 /// The StatefulSet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Set {
-    pub replicas: u32,
+pub(crate) struct Set {
+    pub(crate) replicas: u32,
     /// Hash of the template that the next pod gets.
-    pub template: String,
+    pub(crate) template: String,
     /// Hash of the template that worked, while the StatefulSet carries a new template for one pod.
-    pub settled_template: Option<String>,
+    pub(crate) settled_template: Option<String>,
     /// Whether the StatefulSet controller has observed the newest spec.
-    pub is_current: bool,
+    pub(crate) is_current: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pod {
-    pub uid: String,
-    pub template: String,
-    pub created_at: Timestamp,
+pub(crate) struct Pod {
+    pub(crate) uid: String,
+    pub(crate) template: String,
+    pub(crate) created_at: Timestamp,
     /// Whether the server's container runs, according to the node.
-    pub is_running: bool,
-    pub is_ready: bool,
-    pub is_terminating: bool,
+    pub(crate) is_running: bool,
+    pub(crate) is_ready: bool,
+    pub(crate) is_terminating: bool,
     /// The state of the data, according to the server's last exit code.
-    pub disk: Disk,
+    pub(crate) disk: Disk,
     /// The time since which no node can run this pod: its node is not ready, or the Node of its local volume is
     /// deleted.
-    pub node_lost_since: Option<Timestamp>,
-    pub node: Option<String>,
+    pub(crate) node_lost_since: Option<Timestamp>,
+    pub(crate) node: Option<String>,
     /// The tag of the server's image, which is its version.
-    pub tag: Option<String>,
+    pub(crate) tag: Option<String>,
     /// Why the pod does not run, in the words of Kubernetes.
-    pub obstacle: Option<String>,
+    pub(crate) obstacle: Option<String>,
 }
 
 /// The state of a member's data, according to the server's last exit code.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Disk {
+pub(crate) enum Disk {
     #[default]
     Fine,
     /// At least one peer replied that the member was removed.
@@ -106,15 +106,15 @@ pub enum Disk {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claim {
-    pub uid: String,
+pub(crate) struct Claim {
+    pub(crate) uid: String,
     /// The UID of the cluster object that created this PVC, if that is another object.
-    pub foreign: Option<String>,
+    pub(crate) foreign: Option<String>,
     /// The member that has stored its data on this PVC.
-    pub member: Option<Id>,
+    pub(crate) member: Option<Id>,
     /// The image tag with which that member last responded.
-    pub tag: Option<String>,
-    pub is_terminating: bool,
+    pub(crate) tag: Option<String>,
+    pub(crate) is_terminating: bool,
 }
 
 impl Claim {
@@ -125,41 +125,41 @@ impl Claim {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
-    pub id: Id,
+pub(crate) struct Member {
+    pub(crate) id: Id,
     /// None if no pod of this cluster has the member's peer URL.
-    pub ordinal: Option<Ordinal>,
-    pub is_learner: bool,
+    pub(crate) ordinal: Option<Ordinal>,
+    pub(crate) is_learner: bool,
 }
 
 /// A member's own view.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
-    pub cluster: Id,
-    pub member: Id,
-    pub leader: Option<Id>,
-    pub is_learner: bool,
-    pub term: u64,
+pub(crate) struct Report {
+    pub(crate) cluster: Id,
+    pub(crate) member: Id,
+    pub(crate) leader: Option<Id>,
+    pub(crate) is_learner: bool,
+    pub(crate) term: u64,
     /// Term and index of the last log entry, while the member has no leader.
-    pub last_log: (u64, u64),
-    pub applied: u64,
-    pub db_size: i64,
+    pub(crate) last_log: (u64, u64),
+    pub(crate) applied: u64,
+    pub(crate) db_size: i64,
     /// Whether the alarm NOSPACE is raised, so that members refuse puts.
-    pub is_full: bool,
+    pub(crate) is_full: bool,
 }
 
 /// The ConfigMap that lets one survivor start a cluster again.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recovery {
+pub(crate) struct Recovery {
     /// The lost cluster.
-    pub cluster: Id,
-    pub survivor: Ordinal,
-    pub created_at: Timestamp,
+    pub(crate) cluster: Id,
+    pub(crate) survivor: Ordinal,
+    pub(crate) created_at: Timestamp,
 }
 
 /// The state of the Job that restores a backup to the first member's PVC, before any pod exists.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Restore {
+pub(crate) enum Restore {
     /// There is no complete `QuorateBackup`, or no schedule, of this name.
     NoBackup(String),
     /// With the name and the target of a snapshot or an archive.
@@ -172,29 +172,29 @@ pub enum Restore {
 
 impl Observed {
     /// Returns the number of replicas at which each of the cluster's PVCs has a pod.
-    pub fn disks(&self) -> u32 {
+    pub(crate) fn disks(&self) -> u32 {
         let own = self.claims.iter().filter(|(_, claim)| claim.is_kept());
         own.map(|(ordinal, _)| ordinal + 1).max().unwrap_or(0)
     }
 
     /// Returns whether a member has stored data on a PVC.
-    pub fn has_data(&self) -> bool {
+    pub(crate) fn has_data(&self) -> bool {
         self.claims.values().any(|claim| claim.member.is_some())
     }
 
-    pub fn member(&self, ordinal: Ordinal) -> Option<&Member> {
+    pub(crate) fn member(&self, ordinal: Ordinal) -> Option<&Member> {
         self.members.iter().find(|member| member.ordinal == Some(ordinal))
     }
 
-    pub fn learner(&self) -> Option<&Member> {
+    pub(crate) fn learner(&self) -> Option<&Member> {
         self.members.iter().find(|member| member.is_learner)
     }
 
-    pub fn voters(&self) -> impl Iterator<Item = &Member> {
+    pub(crate) fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !member.is_learner)
     }
 
-    pub fn report(&self, member: &Member) -> Option<&Report> {
+    pub(crate) fn report(&self, member: &Member) -> Option<&Report> {
         self.report_from(member.ordinal?, member.id).filter(|_| !self.has_left(member))
     }
 
@@ -222,7 +222,7 @@ impl Observed {
     }
 
     /// Returns whether a member formed another cluster, as the survivor of a recovery that came too late.
-    pub fn has_left(&self, member: &Member) -> bool {
+    pub(crate) fn has_left(&self, member: &Member) -> bool {
         // A survivor keeps its ID.
         let report = member.ordinal.and_then(|ordinal| self.report_from(ordinal, member.id));
         report.is_some_and(|report| Some(report.cluster) != self.cluster_id)
@@ -236,7 +236,7 @@ impl Observed {
     /// A stalled voter does not prove that a majority works, so the request stays while that voter responds. That is
     /// safe: the survivor does not leave the cluster while such a voter responds, and it discards the request itself
     /// once a quorum works.
-    pub fn is_recovery_declined(&self) -> bool {
+    pub(crate) fn is_recovery_declined(&self) -> bool {
         self.recovery.as_ref().is_some_and(|Recovery { cluster, survivor, created_at }| {
             self.pods.get(survivor).is_some_and(|pod| pod.created_at > *created_at)
                 && self.stalled_voters().all(|ordinal| ordinal == *survivor)
@@ -257,18 +257,18 @@ impl Observed {
     }
 
     /// Returns the leader of the highest term that a member names.
-    pub fn leader(&self) -> Option<Id> {
+    pub(crate) fn leader(&self) -> Option<Id> {
         self.own_reports().max_by_key(|report| (report.leader.is_some(), report.term))?.leader
     }
 
     /// Returns how many log entries a member has yet to apply, compared with the leader.
-    pub fn lag(&self, member: &Member) -> Option<u64> {
+    pub(crate) fn lag(&self, member: &Member) -> Option<u64> {
         let newest = self.own_reports().map(|report| report.applied).max()?;
         Some(newest.saturating_sub(self.report(member)?.applied))
     }
 
     /// Returns whether a member takes part in the cluster and is caught up.
-    pub fn is_healthy(&self, member: &Member) -> bool {
+    pub(crate) fn is_healthy(&self, member: &Member) -> bool {
         let follows = self.report(member).is_some_and(|report| report.leader.is_some());
         let stays = member
             .ordinal
@@ -283,6 +283,6 @@ impl Observed {
 pub(crate) const LAG_ENTRIES_MAX: u64 = 5_000;
 
 /// Returns the number of members that must agree.
-pub fn quorum(voters: usize) -> usize {
+pub(crate) fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }

@@ -8,7 +8,7 @@ use super::observed::{Disk, Id, Observed, Ordinal};
 
 /// The reason why a process that listens gave no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     Handshake(String),
     Denied(String),
 }
@@ -23,13 +23,13 @@ pub(crate) enum DiskRating {
 
 /// The parts of the members' responses that only TLS and auth need.
 #[derive(Clone, Debug, Default)]
-pub struct Replies {
-    pub statuses: BTreeMap<Ordinal, StatusResponse>,
-    pub refusals: BTreeMap<Ordinal, Refusal>,
+pub(crate) struct Replies {
+    pub(crate) statuses: BTreeMap<Ordinal, StatusResponse>,
+    pub(crate) refusals: BTreeMap<Ordinal, Refusal>,
     /// The members whose peer URL has the scheme `https`.
-    pub https: BTreeSet<Id>,
+    pub(crate) https: BTreeSet<Id>,
     /// The member list as it was received.
-    pub members: Vec<quorate_proto::etcdserverpb::Member>,
+    pub(crate) members: Vec<quorate_proto::etcdserverpb::Member>,
 }
 
 impl Replies {
@@ -37,7 +37,7 @@ impl Replies {
     ///
     /// An old exit code or a lost node justifies a removal only while the member does not respond. A member that
     /// refuses a handshake or an RPC is alive, and may be serving its clients and voting.
-    pub fn excuse(&self, observed: &mut Observed) {
+    pub(crate) fn excuse(&self, observed: &mut Observed) {
         for (_, pod) in observed.pods.iter_mut().filter(|(at, _)| self.refusals.contains_key(at)) {
             (pod.is_running, pod.disk, pod.node_lost_since) = (true, Disk::Fine, None);
         }
@@ -53,7 +53,7 @@ impl Replies {
     }
 
     /// Returns the highest level of a member's data.
-    pub fn level(&self, observed: &Observed) -> Option<i64> {
+    pub(crate) fn level(&self, observed: &Observed) -> Option<i64> {
         let own = observed.reports.iter().filter(|(_, it)| Some(it.cluster) == observed.cluster_id);
         own.filter_map(|(at, _)| Some(self.statuses.get(at)?.level.max(1).into())).max()
     }

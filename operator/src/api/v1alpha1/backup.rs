@@ -61,15 +61,15 @@ impl QuorateBackup {
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("[has(self.s3), has(self.gcs), has(self.azure), has(self.volumeClaim)].filter(x, x).size() == 1")
     .message("name exactly one of s3, gcs, azure and volumeClaim"))]
-pub struct Target {
+pub(crate) struct Target {
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub s3: Option<S3>,
+    pub(crate) s3: Option<S3>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub gcs: Option<Gcs>,
+    pub(crate) gcs: Option<Gcs>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub azure: Option<Azure>,
+    pub(crate) azure: Option<Azure>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub volume_claim: Option<VolumeClaim>,
+    pub(crate) volume_claim: Option<VolumeClaim>,
 }
 
 /// A target, with the key of the backups in it.
@@ -93,62 +93,62 @@ impl<'a> Store<'a> {
 /// A bucket in S3, or in a server that speaks its API.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct S3 {
+pub(crate) struct S3 {
     /// Name of the bucket.
-    pub bucket: String,
+    pub(crate) bucket: String,
     /// Prefix of the object names.
     #[serde(default)]
-    pub prefix: String,
+    pub(crate) prefix: String,
     /// URL of the server. Default: AWS.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub endpoint: Option<String>,
+    pub(crate) endpoint: Option<String>,
     /// Region of the bucket, such as `eu-central-1`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub region: Option<String>,
+    pub(crate) region: Option<String>,
     /// Secret with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`. Default: the identity of the pod.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub credentials_secret_ref: Option<LocalObjectReference>,
+    pub(crate) credentials_secret_ref: Option<LocalObjectReference>,
 }
 
 /// A bucket in Google Cloud Storage.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct Gcs {
+pub(crate) struct Gcs {
     /// Name of the bucket.
-    pub bucket: String,
+    pub(crate) bucket: String,
     /// Prefix of the object names.
     #[serde(default)]
-    pub prefix: String,
+    pub(crate) prefix: String,
     /// Secret with `GOOGLE_SERVICE_ACCOUNT_KEY`. Default: the identity of the pod.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub credentials_secret_ref: Option<LocalObjectReference>,
+    pub(crate) credentials_secret_ref: Option<LocalObjectReference>,
 }
 
 /// A container in Azure Blob Storage.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct Azure {
+pub(crate) struct Azure {
     /// Name of the storage account.
-    pub account: String,
+    pub(crate) account: String,
     /// Name of the container.
-    pub container: String,
+    pub(crate) container: String,
     /// Prefix of the blob names.
     #[serde(default)]
-    pub prefix: String,
+    pub(crate) prefix: String,
     /// Secret with `AZURE_STORAGE_ACCOUNT_KEY`. Default: the identity of the pod.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub credentials_secret_ref: Option<LocalObjectReference>,
+    pub(crate) credentials_secret_ref: Option<LocalObjectReference>,
 }
 
 /// An existing PersistentVolumeClaim.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct VolumeClaim {
+pub(crate) struct VolumeClaim {
     /// Name of the PVC, in the same namespace.
-    pub name: String,
+    pub(crate) name: String,
     /// Directory on the volume.
     #[serde(default)]
-    pub path: String,
+    pub(crate) path: String,
 }
 
 // The operator writes this by a merge patch, which removes a field by null. So it skips no field.

@@ -110,11 +110,11 @@ pub(crate) struct Archive {
 
 // Names the snapshot or the archive that a restore Job reads, however the user has chosen it.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
-pub struct Snapshot {
+pub(crate) struct Snapshot {
     /// The backup's file name, without `.db`.
-    pub name: String,
+    pub(crate) name: String,
     /// The target of the backup.
-    pub target: Target,
+    pub(crate) target: Target,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
@@ -135,34 +135,32 @@ impl FromNewest {
 /// The progress of `bootstrap.fromNewest`. Its result stays as long as the cluster.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
-pub struct BootstrapStatus {
+pub(crate) struct BootstrapStatus {
     /// `Running`, `InDoubt`, `Failed`, and finally `Complete`. The operator repeats an attempt that has not succeeded.
-    pub phase: BootstrapPhase,
+    pub(crate) phase: BootstrapPhase,
     /// The place that was searched.
-    pub target: String,
+    pub(crate) target: String,
     /// The ID of the restored backup. Absent after an empty start.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub source: Option<String>,
+    pub(crate) source: Option<String>,
     /// The first revision of the cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub revision: Option<i64>,
+    pub(crate) revision: Option<i64>,
     /// The time of the restored state. Later writes of the lost cluster are missing.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub data_time: Option<Time>,
+    pub(crate) data_time: Option<Time>,
     /// True once a Job has seen the backups grow. From then on, only `quorate.io/start-from` starts this cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub original_seen: bool,
+    pub(crate) original_seen: bool,
     /// The IDs of backups that the annotation `quorate.io/start-from` can choose.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub candidates: Vec<String>,
+    pub(crate) candidates: Vec<String>,
     /// The result in words, or the reason to wait.
-    pub message: String,
+    pub(crate) message: String,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum BootstrapPhase {
+pub(crate) enum BootstrapPhase {
     #[default]
     Running,
     InDoubt,

@@ -163,23 +163,23 @@ pub(crate) fn three() -> i32 {
 
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct Storage {
+pub(crate) struct Storage {
     /// Size of each member's PVC. It may grow, never shrink. The quota follows it, unless `config.quotaBytes` is set.
-    pub size: Quantity,
+    pub(crate) size: Quantity,
     /// Lets the PVCs grow up to this size, and makes `size` a minimum. They double whenever the live data has reached
     /// half of their quota. Needs version 0.9 in `image`, and a StorageClass that expands volumes. Default: no growth.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_size: Option<Quantity>,
+    pub(crate) max_size: Option<Quantity>,
     /// StorageClass of the PVCs. Default: the default class of the Kubernetes cluster. A change applies to new PVCs only.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub storage_class_name: Option<String>,
+    pub(crate) storage_class_name: Option<String>,
     /// Whether the PVCs are deleted with the cluster.
     #[serde(default)]
-    pub on_delete: OnDelete,
+    pub(crate) on_delete: OnDelete,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum OnDelete {
+pub(crate) enum OnDelete {
     #[default]
     Retain,
     Delete,
@@ -263,13 +263,13 @@ pub(crate) struct RecordedDefaults {
 /// History that the cluster keeps.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(default)]
-pub struct AutoCompaction {
+pub(crate) struct AutoCompaction {
     /// Whether `retention` is a time or a number of revisions.
-    pub mode: CompactionMode,
+    pub(crate) mode: CompactionMode,
     /// A time like `30m` or a number of hours in the mode `periodic`, a number of revisions in the mode `revision`.
     #[serde(deserialize_with = "text_or_number")]
     #[schemars(schema_with = "retention_schema")]
-    pub retention: String,
+    pub(crate) retention: String,
 }
 
 fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
@@ -294,14 +294,14 @@ impl Default for AutoCompaction {
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
-pub enum CompactionMode {
+pub(crate) enum CompactionMode {
     Periodic,
     Revision,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
-pub enum LogLevel {
+pub(crate) enum LogLevel {
     Debug,
     Info,
     Warn,
@@ -356,14 +356,15 @@ impl ClientService {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IpFamilyPolicy {
+#[expect(clippy::enum_variant_names, reason = "these are the words of Kubernetes")]
+pub(crate) enum IpFamilyPolicy {
     SingleStack,
     PreferDualStack,
     RequireDualStack,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ServiceType {
+pub(crate) enum ServiceType {
     #[default]
     ClusterIP,
     NodePort,
@@ -372,12 +373,12 @@ pub enum ServiceType {
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(default)]
-pub struct Repair {
+pub(crate) struct Repair {
     /// Replaces such members automatically, which deletes their PVCs.
-    pub enabled: bool,
+    pub(crate) enabled: bool,
     /// Time that a node must be gone before its member is replaced.
     #[schemars(regex(pattern = "^([0-9]+(ms|s|m|h))+$"))]
-    pub after: String,
+    pub(crate) after: String,
 }
 
 impl Default for Repair {

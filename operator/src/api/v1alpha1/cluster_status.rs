@@ -103,27 +103,27 @@ impl ClusterStatus {
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct MemberStatus {
+pub(crate) struct MemberStatus {
     /// Name of the member and its pod.
-    pub name: String,
+    pub(crate) name: String,
     /// ID as `etcdctl member list` prints it.
-    pub id: String,
+    pub(crate) id: String,
     /// `Leader`, `Follower`, `Learner` or `Unreachable`.
-    pub role: String,
+    pub(crate) role: String,
     /// Image tag of the pod.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub version: Option<String>,
+    pub(crate) version: Option<String>,
     /// Whether the member has a leader, is caught up and, unless it is a learner, is ready.
-    pub healthy: bool,
+    pub(crate) healthy: bool,
     /// Raft log entries that the leader has and this member has not applied.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub lag: Option<i64>,
+    pub(crate) lag: Option<i64>,
     /// Bytes of data on disk.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub db_size: Option<i64>,
+    pub(crate) db_size: Option<i64>,
     /// The node that runs the pod.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
+    pub(crate) node: Option<String>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
@@ -143,27 +143,27 @@ pub(crate) struct StorageStatus {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
-pub struct LastBackup {
+pub(crate) struct LastBackup {
     /// Name of the QuorateBackup.
-    pub name: String,
+    pub(crate) name: String,
     /// The time at which the operator saw that it is complete.
-    pub time: Time,
+    pub(crate) time: Time,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
-pub struct Operation {
+pub(crate) struct Operation {
     /// The step in words.
-    pub what: String,
+    pub(crate) what: String,
     /// The member that the step affects.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub member: Option<String>,
+    pub(crate) member: Option<String>,
     /// The start of the step.
-    pub since: Time,
+    pub(crate) since: Time,
     /// The operator process that took the step.
-    pub by: String,
+    pub(crate) by: String,
     /// The reason why the last attempt failed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub error: Option<String>,
+    pub(crate) error: Option<String>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]

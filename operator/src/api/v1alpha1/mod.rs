@@ -29,8 +29,13 @@ mod schedule;
 mod security;
 mod user;
 
-pub use self::{
-    backup::*, bootstrap::*, cluster::*, cluster_status::*, pods::*, quota::*, restore::*,
-    schedule::*, security::*, user::*,
+pub use self::backup::QuorateBackup;
+pub use self::cluster::QuorateCluster;
+pub use self::pods::{Image, PullPolicy};
+pub use self::quota::QuorateQuota;
+pub use self::schedule::{QuorateBackupSchedule, Retention};
+pub use self::user::QuorateUser;
+pub(crate) use self::{
+    backup::*, bootstrap::*, cluster::*, cluster_status::*, encryption::*, hold::*, metadata::*,
+    pods::*, quota::*, restore::*, schedule::*, security::*, user::*,
 };
-pub(crate) use self::{encryption::*, hold::*, metadata::*};

@@ -12,19 +12,19 @@ use serde::{Deserialize, Serialize};
 /// The settings that shape the pods of members or of Jobs.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct PodSettings {
+pub(crate) struct PodSettings {
     /// Image of the members. Default: the image that the operator had when the cluster was created.
     #[serde(default)]
-    pub image: Image,
+    pub(crate) image: Image,
     /// Requests and limits of each member. Default for a new cluster: requests of 100m CPU and 128Mi memory.
     #[serde(default)]
-    pub resources: ResourceRequirements,
+    pub(crate) resources: ResourceRequirements,
     /// Nodes that may run members and backup Jobs. By default members spread over nodes and zones.
     #[serde(default)]
-    pub scheduling: Scheduling,
+    pub(crate) scheduling: Scheduling,
     /// Additions to the members' pods.
     #[serde(default)]
-    pub pod_template: PodAdditions,
+    pub(crate) pod_template: PodAdditions,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
@@ -47,15 +47,15 @@ pub struct Image {
 /// The settings of pods in the annotation [`DEFAULTS`](crate::api::keys::DEFAULTS).
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Defaults {
-    pub resources: ResourceRequirements,
+pub(crate) struct Defaults {
+    pub(crate) resources: ResourceRequirements,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub fixed_user: Option<bool>,
+    pub(crate) fixed_user: Option<bool>,
 }
 
 impl Image {
     /// Takes from `other` what this image leaves out.
-    pub fn or(self, other: Self) -> Self {
+    pub(crate) fn or(self, other: Self) -> Self {
         let set = |text: Option<String>| text.filter(|text| !text.is_empty());
         let repository = set(self.repository).or(other.repository.clone());
         let inherits_secrets = self.pull_secrets.is_empty() && repository == other.repository;
@@ -77,7 +77,7 @@ impl Image {
     }
 
     /// Returns the name by which nodes pull the image.
-    pub fn reference(&self) -> String {
+    pub(crate) fn reference(&self) -> String {
         let text = |part: &Option<String>| part.clone().unwrap_or_default();
         format!("{}:{}", text(&self.repository), text(&self.tag))
     }
@@ -92,55 +92,55 @@ pub enum PullPolicy {
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct Scheduling {
+pub(crate) struct Scheduling {
     /// Labels that a node must have.
     #[serde(default)]
-    pub node_selector: BTreeMap<String, String>,
+    pub(crate) node_selector: BTreeMap<String, String>,
     /// Taints that the pods tolerate.
     #[serde(default)]
-    pub tolerations: Vec<Toleration>,
+    pub(crate) tolerations: Vec<Toleration>,
     /// PriorityClass of the pods.
     #[serde(default)]
-    pub priority_class_name: String,
+    pub(crate) priority_class_name: String,
     /// Affinity of the pods. A `podAntiAffinity` replaces the members' preference for different nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub affinity: Option<Affinity>,
+    pub(crate) affinity: Option<Affinity>,
     /// Replaces the members' soft spread over nodes and zones. A missing `labelSelector` selects the members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub topology_spread_constraints: Vec<TopologySpreadConstraint>,
+    pub(crate) topology_spread_constraints: Vec<TopologySpreadConstraint>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct PodAdditions {
+pub(crate) struct PodAdditions {
     /// Additional labels. Keys that start with `quorate.io/` are ignored.
     #[serde(default)]
-    pub labels: BTreeMap<String, String>,
+    pub(crate) labels: BTreeMap<String, String>,
     /// Additional annotations.
     #[serde(default)]
-    pub annotations: BTreeMap<String, String>,
+    pub(crate) annotations: BTreeMap<String, String>,
     /// Environment variables of the server.
     #[serde(default)]
-    pub env: Vec<EnvVar>,
+    pub(crate) env: Vec<EnvVar>,
     /// An existing ServiceAccount, for example for workload identity.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub service_account_name: Option<String>,
+    pub(crate) service_account_name: Option<String>,
     /// Mounts the token of the ServiceAccount, which some sidecars need. Default: false.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub automount_service_account_token: Option<bool>,
+    pub(crate) automount_service_account_token: Option<bool>,
     /// Runs as user and group 65532. If false, the platform assigns both, as OpenShift does. Default: as the operator.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub fixed_user: Option<bool>,
+    pub(crate) fixed_user: Option<bool>,
     /// Overrides fields of the pod's security context.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub security_context: Option<PodSecurityContext>,
+    pub(crate) security_context: Option<PodSecurityContext>,
     /// Overrides fields of the container's security context.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub container_security_context: Option<SecurityContext>,
+    pub(crate) container_security_context: Option<SecurityContext>,
     /// Additional volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub volumes: Vec<Volume>,
+    pub(crate) volumes: Vec<Volume>,
     /// Additional mounts of the container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub volume_mounts: Vec<VolumeMount>,
+    pub(crate) volume_mounts: Vec<VolumeMount>,
 }

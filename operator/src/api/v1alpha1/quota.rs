@@ -48,46 +48,46 @@ const RATE_PATTERN: &str = r"^[0-9]+((\.[0-9]+)? ?[kKmMgGtT][iI]?[bB]?| ?[bB])?(
 pub struct QuotaSpec {
     /// The cluster, in the same namespace.
     #[x_kube(validation = Rule::new("self == oldSelf").message("the cluster of a quota cannot change"))]
-    pub cluster_ref: LocalObjectReference,
+    pub(crate) cluster_ref: LocalObjectReference,
     /// Covers all keys that start with this text. An empty string covers every key.
     #[schemars(length(max = 1024))]
-    pub prefix: String,
+    pub(crate) prefix: String,
     /// At least one limit.
     #[schemars(extend("minProperties" = 1))]
-    pub limits: QuotaLimits,
+    pub(crate) limits: QuotaLimits,
     /// Refuses and delays nothing. Metrics and alerts still report the usage.
     #[serde(default)]
-    pub warn_only: bool,
+    pub(crate) warn_only: bool,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct QuotaLimits {
+pub(crate) struct QuotaLimits {
     /// The number of keys at which new keys are refused.
     #[schemars(range(min = 0))]
-    pub keys: Option<i64>,
+    pub(crate) keys: Option<i64>,
     /// The live bytes at which new keys are refused, like `500Mi` or `1GB`. Existing keys have a margin.
     #[schemars(extend("pattern" = SIZE_PATTERN, "minimum" = 0))]
-    pub bytes: Option<Quantity>,
+    pub(crate) bytes: Option<Quantity>,
     /// The rate above which puts are delayed, like `1Mi`. It covers all members together.
     #[schemars(extend("pattern" = RATE_PATTERN, "minimum" = 1))]
-    pub written_bytes_per_second: Option<Quantity>,
+    pub(crate) written_bytes_per_second: Option<Quantity>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct QuotaStatus {
     /// The generation of the spec that this status describes.
-    pub observed_generation: Option<i64>,
+    pub(crate) observed_generation: Option<i64>,
     /// The keys of the prefix. Absent while no member has loaded the quota.
-    pub keys: Option<i64>,
+    pub(crate) keys: Option<i64>,
     /// The live bytes of the prefix.
-    pub bytes: Option<i64>,
+    pub(crate) bytes: Option<i64>,
     /// The larger share of `limits.keys` and `limits.bytes`, like `85%`.
-    pub used: Option<String>,
+    pub(crate) used: Option<String>,
     /// The members that have loaded the current spec, and all members, like `2/3`.
-    pub members: Option<String>,
+    pub(crate) members: Option<String>,
     /// `Enforced`: all members have loaded the current spec.
     #[serde(default)]
-    pub conditions: Vec<Condition>,
+    pub(crate) conditions: Vec<Condition>,
 }

@@ -98,22 +98,20 @@ fn unknown_field(written: &Value, read: &Value) -> Option<String> {
 
 /// The progress of the annotation `quorate.io/restore`.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RestoreStatus {
+pub(crate) struct RestoreStatus {
     /// The text of the request that this status describes.
-    pub request: String,
+    pub(crate) request: String,
     /// `Pending`, `Restoring`, `Stopping`, `Starting`, and finally `Complete`, `Failed` or `Ignored`.
-    pub phase: Phase,
+    pub(crate) phase: Phase,
     /// The current work, or the cause of a failure.
-    pub message: String,
+    pub(crate) message: String,
     /// The time at which the request fails, if the backup that it names is still missing, incomplete or too large.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub deadline: Option<Time>,
+    pub(crate) deadline: Option<Time>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Phase {
+pub(crate) enum Phase {
     Pending,
     Restoring,
     Stopping,
@@ -125,7 +123,7 @@ pub enum Phase {
 
 impl Phase {
     /// Returns whether the request causes no further step.
-    pub fn is_final(self) -> bool {
+    pub(crate) fn is_final(self) -> bool {
         matches!(self, Self::Complete | Self::Failed | Self::Ignored)
     }
 }

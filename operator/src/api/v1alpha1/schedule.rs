@@ -105,19 +105,19 @@ impl Default for Retention {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
-pub struct Verify {
+pub(crate) struct Verify {
     /// Cron expression for the checks.
-    pub schedule: String,
+    pub(crate) schedule: String,
 }
 
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
-pub struct Continuous {
+pub(crate) struct Continuous {
     /// Time between two uploads. Default: `5s`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 16))]
     #[x_kube(validation = Rule::new("self.matches('^([1-9][0-9]{2,3}ms|10000ms|[1-9]s|10s)$')")
         .message("expected whole seconds or milliseconds from 100ms to 10s"))]
-    pub interval: Option<String>,
+    pub(crate) interval: Option<String>,
 }
 
 // The operator writes this by a merge patch, which removes a field by null. So it skips no field.

@@ -51,7 +51,7 @@ impl Tls {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum TlsMode {
+pub(crate) enum TlsMode {
     // The API server stores the default with each object, so an object keeps the default of the CRD that first wrote it.
     #[default]
     Operator,
@@ -61,14 +61,14 @@ pub enum TlsMode {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ClientAuth {
+pub(crate) enum ClientAuth {
     #[default]
     Required,
     Optional,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PeerTls {
+pub(crate) enum PeerTls {
     Required,
     Disabled,
 }
@@ -104,81 +104,81 @@ pub(crate) enum KeyAlgorithm {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
-pub struct IssuerRef {
+pub(crate) struct IssuerRef {
     /// Name of the issuer.
-    pub name: String,
+    pub(crate) name: String,
     /// Kind of the issuer, such as `ClusterIssuer`. Default: `Issuer`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub kind: Option<String>,
+    pub(crate) kind: Option<String>,
     /// API group of the issuer. Default: `cert-manager.io`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub group: Option<String>,
+    pub(crate) group: Option<String>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
-pub struct TlsSecrets {
+pub(crate) struct TlsSecrets {
     /// The server certificate of the mode `Secrets`, with `tls.crt`, `tls.key` and `ca.crt`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub server: Option<String>,
+    pub(crate) server: Option<String>,
     /// The peer certificate, with `tls.crt`, `tls.key` and `ca.crt`. Default: the operator issues it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub peer: Option<String>,
+    pub(crate) peer: Option<String>,
     /// Further CAs for client certificates, in `ca.crt`. Such a CA can issue a certificate for `root`.
     #[serde(rename = "clientCA", skip_serializing_if = "Option::is_none")]
-    pub client_ca: Option<String>,
+    pub(crate) client_ca: Option<String>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Auth {
+pub(crate) struct Auth {
     /// Limits each client to the permissions of its user. Needs TLS without `tls.allowPlaintext`. Default: false. Once it
     /// is true, the field cannot be omitted.
     // Skipping `false` keeps the default out of the schema, whose rule must tell an omitted field from a written `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub enabled: bool,
+    pub(crate) enabled: bool,
     /// Secret whose key `password` is the password of `root`. Default: `root` logs in by certificate only.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub root_secret_ref: Option<LocalObjectReference>,
+    pub(crate) root_secret_ref: Option<LocalObjectReference>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(default)]
-pub struct NetworkPolicy {
+pub(crate) struct NetworkPolicy {
     /// Limits the peer port to members. The policy opens the client and metrics ports to all sources.
-    pub enabled: bool,
+    pub(crate) enabled: bool,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub struct SecurityStatus {
+pub(crate) struct SecurityStatus {
     /// The credentials that the most open member demands. `Plaintext` and `AnonymousTLS` admit everybody, `MutualTLS` needs
     /// a certificate, and `TLS+Auth` a user.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub access: Option<String>,
+    pub(crate) access: Option<String>,
     /// Whether members accept plaintext only because the cluster has adopted the PVCs of a plaintext cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub keeps_plaintext: bool,
+    pub(crate) keeps_plaintext: bool,
     /// The highest level that a member has reported. The first user or role raises it to 2, which limits rollbacks.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub level: Option<i64>,
+    pub(crate) level: Option<i64>,
     /// The URL for clients with TLS. Absent until all members accept TLS.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub endpoint: Option<String>,
+    pub(crate) endpoint: Option<String>,
     /// SHA-256 fingerprint of the operator's newest peer CA.
     #[serde(rename = "peerCA", skip_serializing_if = "Option::is_none")]
-    pub peer_ca: Option<String>,
+    pub(crate) peer_ca: Option<String>,
     /// SHA-256 fingerprint of the operator's newest client CA.
     #[serde(rename = "clientCA", skip_serializing_if = "Option::is_none")]
-    pub client_ca: Option<String>,
+    pub(crate) client_ca: Option<String>,
     /// The stage of a running CA rotation, and what it waits for.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub rotation: Option<String>,
+    pub(crate) rotation: Option<String>,
     /// The earliest expiry of a certificate in the cluster's Secrets or in use by a member.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub not_after: Option<Time>,
+    pub(crate) not_after: Option<Time>,
     /// The state of auth. Absent without client TLS.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub auth: Option<AuthStatus>,
+    pub(crate) auth: Option<AuthStatus>,
 }
 
 impl SecurityStatus {
@@ -212,13 +212,13 @@ impl ClientAccess {
 // The operator writes this by a merge patch, which removes a field by null. So it skips no field.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub struct AuthStatus {
+pub(crate) struct AuthStatus {
     /// Whether the members check permissions.
-    pub enabled: bool,
+    pub(crate) enabled: bool,
     /// Whether the spec asked for auth. The operator never disables auth that it was not asked for.
-    pub requested: bool,
+    pub(crate) requested: bool,
     /// UID and resource version of the Secret that last set the password of `root`.
-    pub root_secret_version: Option<String>,
+    pub(crate) root_secret_version: Option<String>,
     /// The reason why users or roles differ from the spec.
-    pub message: Option<String>,
+    pub(crate) message: Option<String>,
 }

@@ -12,7 +12,7 @@ use super::kind::kind;
 use super::metadata::CommonMetadata;
 
 /// Starts the names of all users and roles that the operator manages.
-pub const MANAGED_PREFIX: &str = "k8s:";
+pub(crate) const MANAGED_PREFIX: &str = "k8s:";
 
 kind!(QuorateUser, GeneratedUser, UserSpec, UserStatus);
 
@@ -113,16 +113,16 @@ fn password_key() -> String {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
-pub struct Permission {
+pub(crate) struct Permission {
     /// Covers all keys that start with this text. An empty string covers every key.
     #[schemars(length(max = 1024))]
-    pub prefix: String,
+    pub(crate) prefix: String,
     /// `Read` allows gets and watches. `Write` allows puts and deletes.
-    pub access: Access,
+    pub(crate) access: Access,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
+pub(crate) enum Access {
     Read,
     Write,
     ReadWrite,

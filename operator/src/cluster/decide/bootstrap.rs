@@ -53,19 +53,17 @@ const OLD_IMAGE: &str = "bootstrap.fromNewest needs version 0.4 or newer in imag
 
 /// Everything that `bootstrap.fromNewest` depends on, besides [`Observed`].
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct Bootstrap {
-    pub setting: Setting,
-    pub attempt: Option<Attempt>,
+pub(crate) struct Bootstrap {
+    pub(crate) setting: Setting,
+    pub(crate) attempt: Option<Attempt>,
     /// The value of `status.bootstrap` before this reconcile.
-    pub reported: Option<BootstrapStatus>,
+    pub(crate) reported: Option<BootstrapStatus>,
     /// The creation time of the cluster object.
-    pub created: Option<Timestamp>,
+    pub(crate) created: Option<Timestamp>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
-pub enum Setting {
+pub(crate) enum Setting {
     #[default]
     Absent,
     /// The tag of the image names a version without `resume`.
@@ -76,23 +74,22 @@ pub enum Setting {
 
 /// A Job that runs `resume`.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Attempt {
+pub(crate) struct Attempt {
     /// The place that the Job searches.
-    pub target: String,
+    pub(crate) target: String,
     /// Whether the settings or the choice have changed since the Job was created.
-    pub is_outdated: bool,
+    pub(crate) is_outdated: bool,
     /// Whether the Job obeys the choice of a user.
-    pub is_chosen: bool,
+    pub(crate) is_chosen: bool,
     /// The change of the spec that the Job's backup needs, because it is too large. Until then, a retry is useless.
-    pub size_advice: Option<String>,
+    pub(crate) size_advice: Option<String>,
     /// The creation time of the Job.
-    pub started: Option<Timestamp>,
-    pub state: AttemptState,
+    pub(crate) started: Option<Timestamp>,
+    pub(crate) state: AttemptState,
 }
 
 impl Attempt {
-    pub fn new(target: String, state: AttemptState) -> Self {
+    pub(crate) fn new(target: String, state: AttemptState) -> Self {
         Self {
             target,
             is_outdated: false,
@@ -105,8 +102,7 @@ impl Attempt {
 }
 
 #[derive(Clone, Debug)]
-#[non_exhaustive]
-pub enum AttemptState {
+pub(crate) enum AttemptState {
     Running,
     /// The Job's pod does not start, for the given reason.
     Stuck(String),
@@ -174,7 +170,7 @@ impl Bootstrap {
     }
 
     /// Returns the value of [`Observed::restore`], or `None` if these rules do not apply to the cluster.
-    pub fn restore(&self, observed: &Observed, now: Timestamp) -> Option<Restore> {
+    pub(crate) fn restore(&self, observed: &Observed, now: Timestamp) -> Option<Restore> {
         if !self.applies(observed) {
             return None;
         }

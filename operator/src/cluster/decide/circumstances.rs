@@ -20,19 +20,18 @@ use crate::cluster::state::{Applied, Observation, Subject};
 ///
 /// The planner's model test builds this value itself, so give a new field a value there too.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct Circumstances {
+pub(crate) struct Circumstances {
     /// The start of the latest step, if another operator process recorded that step.
-    pub foreign_step_since: Option<Timestamp>,
+    pub(crate) foreign_step_since: Option<Timestamp>,
     /// Whether the StatefulSet has an outdated PVC template, and a dry run shows that the operator can recreate it.
-    pub is_set_outdated: bool,
+    pub(crate) is_set_outdated: bool,
     /// Whether `separate-copy` names the cluster from which the PVCs came.
-    pub is_separation_asked: bool,
+    pub(crate) is_separation_asked: bool,
     /// The other namespace in which the members last ran, according to the objects.
-    pub origin: Option<String>,
+    pub(crate) origin: Option<String>,
     /// Whether the existing members must restart before new members can join with the desired settings.
-    pub must_roll_first: bool,
-    pub replacement: Replacement,
+    pub(crate) must_roll_first: bool,
+    pub(crate) replacement: Replacement,
     /// The reason to wait if the member list comes from a [rolled-back](super::rollback) disk.
     pub(crate) rollback: Option<Wait>,
     /// The PVCs that were rolled back, and may have the only copy of some writes.

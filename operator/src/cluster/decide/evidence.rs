@@ -30,7 +30,7 @@ use crate::cluster::observed::{Claim, Disk, Observed, Ordinal};
 use crate::values::{Version, version};
 
 /// Interprets the last exit code of a server that does not run.
-pub fn disk(exit_code: Option<i32>) -> Disk {
+pub(crate) fn disk(exit_code: Option<i32>) -> Disk {
     match exit_code.and_then(|code| u8::try_from(code).ok()) {
         Some(NEWER_FORMAT) => Disk::Newer,
         Some(REMOVED) => Disk::Removed,
@@ -66,14 +66,14 @@ pub(crate) fn is_data_gone(observed: &Observed, ordinal: Ordinal) -> bool {
 
 /// The node that a pod runs on, or that has its local volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeState {
+pub(crate) enum NodeState {
     Ready,
     NotReady { since: Timestamp },
     Deleted { has_volume: bool },
 }
 
 /// Returns the time from which `repair.after` counts. `noted` is the previous result for the same node.
-pub fn node_lost_since(
+pub(crate) fn node_lost_since(
     node: NodeState,
     noted: Option<Timestamp>,
     now: Timestamp,
@@ -92,7 +92,7 @@ pub fn node_lost_since(
 ///
 /// If one version is unknown, the result is unknown and no tag is refused. A wrong tag then stops the roll at the first
 /// pod, which keeps its PVC.
-pub fn cluster_version<'a>(claims: impl Iterator<Item = &'a Claim>) -> Option<Version> {
+pub(crate) fn cluster_version<'a>(claims: impl Iterator<Item = &'a Claim>) -> Option<Version> {
     let used = claims.filter(|claim| claim.foreign.is_none() && claim.member.is_some());
     used.map(|claim| version(claim.tag.as_ref()?)).min()?
 }
@@ -101,6 +101,6 @@ pub fn cluster_version<'a>(claims: impl Iterator<Item = &'a Claim>) -> Option<Ve
 ///
 /// A cluster of two needs both members for its quorum, so the budget allows no eviction, starting as soon as the spec
 /// asks for two members. A single member promises no availability, so it blocks no drain.
-pub fn evictions_max(pods: u32, desired: u32) -> i32 {
+pub(crate) fn evictions_max(pods: u32, desired: u32) -> i32 {
     i32::from(pods < 2 || pods.min(desired) > 2)
 }

@@ -13,9 +13,9 @@
 //! | a peer URL has the wrong scheme | change the scheme; this also precedes a new learner |
 //! | otherwise | the reason of `members` or of TLS to wait, if there is one |
 
-pub mod bootstrap;
+pub(crate) mod bootstrap;
 pub(crate) mod circumstances;
-pub mod evidence;
+pub(crate) mod evidence;
 pub(crate) mod gate;
 mod growth;
 pub(crate) mod members;
@@ -23,14 +23,14 @@ pub(crate) mod replacement;
 mod restore;
 pub(super) mod rollback;
 pub(crate) mod search;
-pub mod step;
+pub(crate) mod step;
 #[cfg(test)]
 mod tests;
 pub(crate) mod wait;
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
-pub use self::circumstances::Circumstances;
+pub(crate) use self::circumstances::Circumstances;
 use self::members::plan;
 use self::restore::{Next, Rules};
 use self::step::{Plan, RestoreStep, Step};
@@ -44,7 +44,7 @@ use crate::api::v1alpha1::{Hold, Phase, RestoreStatus};
 
 /// The time after which a recorded step has certainly ended: the timeouts of the status write and of the step, plus a
 /// margin of one second.
-pub const STEP_TIME_MAX: SignedDuration = SignedDuration::from_secs(15);
+pub(crate) const STEP_TIME_MAX: SignedDuration = SignedDuration::from_secs(15);
 
 /// The result of [`next_step`]. Only `plan` can affect the quorum.
 #[derive(Clone, Debug, PartialEq)]

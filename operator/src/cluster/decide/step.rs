@@ -105,8 +105,7 @@ pub(crate) enum Step {
 
 /// One step of a restore under the same name. A step that changes a PVC fails if that PVC has changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum RestoreStep {
+pub(crate) enum RestoreStep {
     /// Creates the first PVC of the next generation.
     Stage {
         generation: Generation,

@@ -7,7 +7,7 @@
 pub(super) mod adopt;
 mod defaults;
 pub(super) mod rollout;
-pub mod validate;
+pub(crate) mod validate;
 
 use kube::ResourceExt as _;
 

@@ -28,13 +28,13 @@ const HEARTBEATS_PER_ELECTION_MIN: u32 = 5;
 
 /// The facts about a running cluster that limit its spec.
 #[derive(Clone, Debug, Default)]
-pub struct Limits {
+pub(crate) struct Limits {
     /// The size of the largest PVC.
-    pub claims_bytes_max: u64,
+    pub(crate) claims_bytes_max: u64,
     /// The size that all bound PVCs have, even if an autoresizer has requested it.
-    pub claims_bytes_min: u64,
+    pub(crate) claims_bytes_min: u64,
     /// The lowest version that the members last ran, which is the version of the cluster.
-    pub version: Option<Version>,
+    pub(crate) version: Option<Version>,
     pub(crate) quota: QuotaFacts,
 }
 

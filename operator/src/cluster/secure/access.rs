@@ -4,23 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::api::v1alpha1::{Access, MANAGED_PREFIX, Permission};
 
-pub const ROOT: &str = "root";
+pub(crate) const ROOT: &str = "root";
 
 /// The first key and the end of a range, as etcd has them.
-pub type Range = (Vec<u8>, Vec<u8>);
-pub type Grants = BTreeMap<Range, Access>;
+pub(crate) type Range = (Vec<u8>, Vec<u8>);
+pub(crate) type Grants = BTreeMap<Range, Access>;
 
 /// The users and roles of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Accounts {
+pub(crate) struct Accounts {
     /// The roles of each user.
-    pub users: BTreeMap<String, BTreeSet<String>>,
-    pub roles: BTreeMap<String, Grants>,
+    pub(crate) users: BTreeMap<String, BTreeSet<String>>,
+    pub(crate) roles: BTreeMap<String, Grants>,
 }
 
 /// One RPC about a user, or about the role of the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub(crate) enum Change {
     AddUser,
     DeleteUser,
     AddRole,
@@ -31,7 +31,7 @@ pub enum Change {
     Revoke(Range),
 }
 
-pub fn grants(permissions: &[Permission]) -> Grants {
+pub(crate) fn grants(permissions: &[Permission]) -> Grants {
     let mut grants = Grants::new();
     for Permission { prefix, access } in permissions {
         let range = match prefix.as_bytes() {
@@ -48,7 +48,10 @@ pub fn grants(permissions: &[Permission]) -> Grants {
 }
 
 /// Returns the changes in their order. Other users than `root` and the managed ones stay as they are.
-pub fn changes(declared: &BTreeMap<String, Grants>, found: &Accounts) -> Vec<(String, Change)> {
+pub(crate) fn changes(
+    declared: &BTreeMap<String, Grants>,
+    found: &Accounts,
+) -> Vec<(String, Change)> {
     let is_orphan =
         |name: &&String| name.starts_with(MANAGED_PREFIX) && !declared.contains_key(*name);
     let users = found.users.keys().filter(is_orphan).map(|name| (name.clone(), Change::DeleteUser));

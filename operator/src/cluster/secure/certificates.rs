@@ -20,7 +20,7 @@ use super::names::Names;
 use super::trust::{Stage, Trust, parse};
 
 /// The suffixes of the Secrets that the operator writes for a cluster, in the order of writing.
-pub const OWN_SECRETS: [&str; 4] = ["ca", "members", "root", "client"];
+pub(crate) const OWN_SECRETS: [&str; 4] = ["ca", "members", "root", "client"];
 /// The common name in `NAME-client`. No user keeps this name, because it belongs to no `QuorateUser`.
 const WITHOUT_ROLES: &str = "k8s:client";
 /// In `NAME-members`: the last usable contents of `tls.secrets.clientCA`.
@@ -30,22 +30,22 @@ const YEAR_S: i64 = 365 * 86_400;
 const BACKDATED_S: i64 = 3600;
 
 /// The keys of a Secret. A missing Secret has none.
-pub type Data = BTreeMap<String, String>;
+pub(crate) type Data = BTreeMap<String, String>;
 
 /// All Secrets of a cluster. They hold private keys, so this type lacks `Debug`.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Files {
-    pub ca: Data,
-    pub members: Data,
-    pub root: Data,
-    pub client: Data,
+pub(crate) struct Files {
+    pub(crate) ca: Data,
+    pub(crate) members: Data,
+    pub(crate) root: Data,
+    pub(crate) client: Data,
     /// The Secret of each `QuorateUser`, by its name in the cluster.
-    pub users: BTreeMap<String, Data>,
+    pub(crate) users: BTreeMap<String, Data>,
 }
 
 /// The origin of the certificate with which a port serves.
 #[derive(Clone, Debug)]
-pub enum Source {
+pub(crate) enum Source {
     Operator,
     Supplied {
         pair: Pair,
@@ -56,34 +56,34 @@ pub enum Source {
 }
 
 #[derive(Clone, Debug)]
-pub struct Port {
-    pub source: Source,
+pub(crate) struct Port {
+    pub(crate) source: Source,
     /// Whether a pod may serve TLS on this port. Otherwise its CAs change without a rotation.
-    pub is_in_use: bool,
+    pub(crate) is_in_use: bool,
 }
 
 /// Everything besides the stored Secrets that shapes the next ones.
 #[derive(Clone, Debug)]
-pub struct Renewal {
-    pub names: Names,
+pub(crate) struct Renewal {
+    pub(crate) names: Names,
     /// `None` for a port without TLS.
-    pub peer: Option<Port>,
-    pub client: Option<Port>,
+    pub(crate) peer: Option<Port>,
+    pub(crate) client: Option<Port>,
     /// The PEM of `tls.secrets.clientCA`, or `None` if that Secret is unusable.
-    pub extra_cas: Option<String>,
+    pub(crate) extra_cas: Option<String>,
     /// The fingerprints of CAs that a user wants replaced.
-    pub rotate: Vec<String>,
-    pub overlap_s: i64,
+    pub(crate) rotate: Vec<String>,
+    pub(crate) overlap_s: i64,
     /// In Unix seconds.
-    pub now: i64,
+    pub(crate) now: i64,
 }
 
-pub fn text<'a>(data: &'a Data, key: &str) -> &'a str {
+pub(crate) fn text<'a>(data: &'a Data, key: &str) -> &'a str {
     data.get(key).map_or("", String::as_str)
 }
 
 /// Returns the keys `STEM.crt` and `STEM.key`.
-pub fn pair(data: &Data, stem: &str) -> Pair {
+pub(crate) fn pair(data: &Data, stem: &str) -> Pair {
     let part = |extension| text(data, &format!("{stem}.{extension}")).to_owned();
     Pair { cert_pem: part("crt"), key_pem: part("key") }
 }
@@ -93,19 +93,24 @@ fn set_pair(data: &mut Data, stem: &str, pair: Pair) {
 }
 
 /// Returns the first certificate of a key.
-pub fn first(data: &Data, key: &str) -> Option<Certificate> {
+pub(crate) fn first(data: &Data, key: &str) -> Option<Certificate> {
     parse(text(data, key)).into_iter().next()
 }
 
 /// Returns the CAs of a user's Secret, in an order that does not depend on the file.
-pub fn supplied_cas(data: &Data) -> Result<String, String> {
+pub(crate) fn supplied_cas(data: &Data) -> Result<String, String> {
     let pem = data.get("ca.crt").ok_or("it lacks the key ca.crt; add the certificate of the CA")?;
     let cas = Certificate::parse_pem(pem.as_bytes()).map_err(|error| format!("ca.crt: {error}"))?;
     Ok(cas.iter().map(Certificate::to_pem).collect::<BTreeSet<_>>().into_iter().collect())
 }
 
 /// Checks a user's Secret as the other side of a handshake would.
-pub fn supplied(data: &Data, usage: Usage, hosts: &[String], now: i64) -> Result<Source, String> {
+pub(crate) fn supplied(
+    data: &Data,
+    usage: Usage,
+    hosts: &[String],
+    now: i64,
+) -> Result<Source, String> {
     if let Some(key) = ["tls.crt", "tls.key"].iter().find(|key| text(data, key).is_empty()) {
         return Err(format!("it lacks the key {key}"));
     }
@@ -122,7 +127,7 @@ pub fn supplied(data: &Data, usage: Usage, hosts: &[String], now: i64) -> Result
 
 impl Files {
     /// `NAME-members` has a copy of each state, so either Secret may be lost.
-    pub fn trust(&self, bundle: &str) -> Trust {
+    pub(crate) fn trust(&self, bundle: &str) -> Trust {
         let read = |data| serde_json::from_str(text(data, &format!("{bundle}-trust.json"))).ok();
         read(&self.ca).or_else(|| read(&self.members)).unwrap_or_default()
     }
@@ -135,7 +140,7 @@ impl Files {
     }
 
     /// Returns whether a member uses exactly these files. `None` stands for a port without TLS.
-    pub fn are_loaded(&self, client: Option<&TlsStatus>, peer: Option<&TlsStatus>) -> bool {
+    pub(crate) fn are_loaded(&self, client: Option<&TlsStatus>, peer: Option<&TlsStatus>) -> bool {
         let has = |port: &TlsStatus, leaf, bundle| {
             let cas = parse(text(&self.members, bundle)).into_iter().map(|ca| ca.fingerprint);
             first(&self.members, leaf).is_some_and(|leaf| leaf.fingerprint == port.fingerprint)
@@ -154,7 +159,7 @@ impl Renewal {
     ///
     /// # Errors
     /// A certificate cannot be issued.
-    pub fn next(&self, stored: &Files, are_loaded: bool) -> Result<Files, TlsError> {
+    pub(crate) fn next(&self, stored: &Files, are_loaded: bool) -> Result<Files, TlsError> {
         let mut files = self.derive(stored.clone())?;
         // No application depends on a Secret that does not exist yet.
         let is_written =
@@ -184,13 +189,13 @@ impl Renewal {
     }
 
     /// Returns the first bundle whose rotation runs.
-    pub fn rotation(&self, files: &Files) -> Option<(&'static str, Trust)> {
+    pub(crate) fn rotation(&self, files: &Files) -> Option<(&'static str, Trust)> {
         let mut trusts = self.bundles().map(|(bundle, ..)| (bundle, files.trust(bundle)));
         trusts.find(|(_, trust)| trust.stage != Stage::Stable)
     }
 
     /// Returns the certificates that members and the operator need. `None` stands for a missing one.
-    pub fn needed(&self, files: &Files) -> Vec<Option<Certificate>> {
+    pub(crate) fn needed(&self, files: &Files) -> Vec<Option<Certificate>> {
         let peer = self.peer.iter().map(|_| first(&files.members, "peer.crt"));
         let client = |_| [first(&files.members, "server.crt"), first(&files.root, "tls.crt")];
         peer.chain(self.client.iter().flat_map(client)).collect()

@@ -12,21 +12,21 @@
 //!
 //! A reconcile calls the methods of `Security` from top to bottom, and those in `accounts` after its step.
 
-pub mod access;
+pub(crate) mod access;
 mod accounts;
 mod auth;
-pub mod certificates;
+pub(crate) mod certificates;
 mod exports;
 mod exposure;
 mod issuance;
 mod logins;
-pub mod names;
+pub(crate) mod names;
 mod passwords;
-pub mod ports;
+pub(crate) mod ports;
 pub(crate) mod progress;
 mod secrets;
-pub mod settings;
-pub mod trust;
+pub(crate) mod settings;
+pub(crate) mod trust;
 pub(crate) mod users;
 
 use std::sync::Arc;

@@ -6,14 +6,14 @@ use quorate_transport::Certificate;
 
 use crate::api::keys::CLIENT_PORT;
 use crate::cluster::desired::Cluster;
-pub use crate::values::is_object_name;
+use crate::values::is_object_name;
 
 #[derive(Clone, Debug)]
-pub struct Names {
-    pub cluster: String,
-    pub namespace: String,
+pub(crate) struct Names {
+    pub(crate) cluster: String,
+    pub(crate) namespace: String,
     /// The entries of `tls.extraNames`.
-    pub extra: Vec<String>,
+    pub(crate) extra: Vec<String>,
 }
 
 impl Names {
@@ -23,12 +23,12 @@ impl Names {
     }
 
     /// Returns the host of the client Service, which the operator and backup Jobs verify.
-    pub fn service(&self) -> String {
+    pub(crate) fn service(&self) -> String {
         format!("{}.{}.svc", self.cluster, self.namespace)
     }
 
     /// Returns the host of the headless Service.
-    pub fn peers(&self) -> String {
+    pub(crate) fn peers(&self) -> String {
         format!("{}-peers.{}.svc", self.cluster, self.namespace)
     }
 
@@ -37,13 +37,13 @@ impl Names {
         format!("{}-server", self.cluster)
     }
 
-    pub fn endpoint(&self) -> String {
+    pub(crate) fn endpoint(&self) -> String {
         format!("https://{}:{CLIENT_PORT}", self.service())
     }
 
     /// Returns the endpoint for the Secrets of applications. It has no namespace unless `server` needs it, so that an
     /// application that is restored into another namespace never writes to the original cluster.
-    pub fn endpoint_in_namespace(&self, server: Option<&Certificate>) -> String {
+    pub(crate) fn endpoint_in_namespace(&self, server: Option<&Certificate>) -> String {
         match server.is_none_or(|server| server.is_valid_for(&self.cluster)) {
             true => format!("https://{}:{CLIENT_PORT}", self.cluster),
             false => self.endpoint(),
@@ -51,17 +51,17 @@ impl Names {
     }
 
     /// Returns the hosts that members of the largest cluster dial.
-    pub fn dialed_by_peers(&self) -> Vec<String> {
+    pub(crate) fn dialed_by_peers(&self) -> Vec<String> {
         let pods = (0..9).map(|ordinal| format!("{}-{ordinal}.{}", self.cluster, self.peers()));
         pods.chain([self.peers()]).collect()
     }
 
-    pub fn of_peer(&self) -> Vec<String> {
+    pub(crate) fn of_peer(&self) -> Vec<String> {
         vec![self.peers(), format!("*.{}", self.peers())]
     }
 
     /// Returns both Services, all pods, loopback and the valid extra names.
-    pub fn of_server(&self) -> Vec<String> {
+    pub(crate) fn of_server(&self) -> Vec<String> {
         let Self { cluster, namespace, extra } = self;
         let peers = format!("{cluster}-peers");
         let mut names = vec![cluster.clone(), peers.clone()];
@@ -75,7 +75,7 @@ impl Names {
 }
 
 /// Returns a DNS name or an IP address as certificates have it.
-pub fn subject_name(text: &str) -> Option<String> {
+pub(crate) fn subject_name(text: &str) -> Option<String> {
     if let Ok(address) = text.parse::<IpAddr>() {
         return Some(address.to_string());
     }

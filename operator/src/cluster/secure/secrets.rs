@@ -16,7 +16,7 @@ use serde_json::json;
 use super::certificates::{self, Data, Files, OWN_SECRETS, Port, Renewal, Source, text};
 use super::exports;
 use super::issuance;
-use super::names::{Names, is_object_name};
+use super::names::Names;
 use super::ports::Switch;
 use super::settings::{self, Switches};
 use crate::api::keys::CLUSTER_LABEL;
@@ -27,6 +27,7 @@ use crate::cluster::prepare::adopt::own;
 use crate::objects::{Find as _, belongs_to, briefly, reason};
 use crate::owners::is_left_by;
 use crate::user_secrets::{Copies, Known, Place, UserSecrets};
+use crate::values::is_object_name;
 
 const FOREIGN: &str =
     "it belongs to something else; choose another name, or delete it if nothing needs it";

@@ -1,46 +1,46 @@
 //! Turns the spec into targets for both ports, and finds validation errors in TLS, auth and downgrades, without I/O.
 
 use super::certificates::OWN_SECRETS;
-use super::names::{is_object_name, subject_name};
+use super::names::subject_name;
 use super::ports::{Gates, Ports, Schemes, Switch};
 use crate::api::keys::ROTATE_CA;
 use crate::api::v1alpha1::{
     Auth, AuthStatus, ClientAuth, ClusterSpec, PeerTls, Tls, TlsMode, TlsSecrets,
 };
-use crate::values::{Version, duration, version};
+use crate::values::{Version, duration, is_object_name, version};
 
 /// The first version with TLS and users, and the level that it supports.
-pub const SECURE_VERSION: Version = (0, 2);
-pub const SECURE_LEVEL: i64 = 2;
+pub(crate) const SECURE_VERSION: Version = (0, 2);
+pub(crate) const SECURE_LEVEL: i64 = 2;
 const OVERLAP_DEFAULT: &str = "720h";
 
 /// The state of a cluster, as far as it shapes the targets.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Current<'a> {
+pub(crate) struct Current<'a> {
     /// Empty for a new cluster.
-    pub in_play: &'a [Ports],
+    pub(crate) in_play: &'a [Ports],
     /// Whether an unrelated Secret has a name that TLS between members needs.
-    pub is_secret_name_taken: bool,
+    pub(crate) is_secret_name_taken: bool,
     /// Whether adopted PVCs keep the client port open to plaintext.
-    pub keeps_plaintext: bool,
+    pub(crate) keeps_plaintext: bool,
     /// Whether a member has stored data.
-    pub has_data: bool,
+    pub(crate) has_data: bool,
     /// `None` until the operator has asked the members.
-    pub auth: Option<&'a AuthStatus>,
+    pub(crate) auth: Option<&'a AuthStatus>,
 }
 
 /// Both ports on their way to the spec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Switches {
-    pub client: Switch,
-    pub peer: Switch,
-    pub is_cert_optional: bool,
+pub(crate) struct Switches {
+    pub(crate) client: Switch,
+    pub(crate) peer: Switch,
+    pub(crate) is_cert_optional: bool,
     /// Whether a template in play admits clients without a certificate.
-    pub admits_without_cert: bool,
+    pub(crate) admits_without_cert: bool,
     /// Whether the client port stays more secure than the spec says, because auth may be on.
-    pub is_held_by_auth: bool,
+    pub(crate) is_held_by_auth: bool,
     /// Whether the client port stays less secure than the spec says, because its PVCs come from a plaintext cluster.
-    pub keeps_plaintext: bool,
+    pub(crate) keeps_plaintext: bool,
 }
 
 impl Switches {
@@ -86,19 +86,19 @@ impl Switches {
     }
 
     /// Returns whether auth may be switched now. It stays on until the pods ask for certificates as the spec does.
-    pub fn may_switch_auth(&self, is_enabled: bool) -> bool {
+    pub(crate) fn may_switch_auth(&self, is_enabled: bool) -> bool {
         match is_enabled {
             true => self.client.lowest == Schemes::Tls,
             false => self.is_cert_optional || !self.admits_without_cert,
         }
     }
 
-    pub fn any(&self, holds: impl Fn(Switch) -> bool) -> bool {
+    pub(crate) fn any(&self, holds: impl Fn(Switch) -> bool) -> bool {
         holds(self.client) || holds(self.peer)
     }
 
     /// Returns the ports of the next pod.
-    pub fn next(&self, gates: Gates) -> Ports {
+    pub(crate) fn next(&self, gates: Gates) -> Ports {
         let client = self.client.next(gates);
         let is_cert_optional = self.is_cert_optional && client.has_tls();
         Ports { client, peer: self.peer.next(gates), is_cert_optional }
@@ -148,7 +148,7 @@ pub(crate) fn overlap_s(tls: &Tls) -> Option<i64> {
 }
 
 /// Reads the annotation `rotate-ca`. OpenSSL prints fingerprints in upper case and with colons.
-pub fn fingerprints(annotation: Option<&String>) -> Vec<String> {
+pub(crate) fn fingerprints(annotation: Option<&String>) -> Vec<String> {
     let listed = annotation.into_iter().flat_map(|text| text.split([',', ' ']));
     listed.filter(|one| !one.is_empty()).map(|one| one.replace(':', "").to_lowercase()).collect()
 }
@@ -167,7 +167,7 @@ pub(crate) fn named_secrets<'a>(
     named.into_iter().filter_map(|(field, name)| Some((field, name?)))
 }
 
-pub fn is_own_secret(cluster: &str, name: &str) -> bool {
+pub(crate) fn is_own_secret(cluster: &str, name: &str) -> bool {
     OWN_SECRETS.iter().any(|suffix| name == format!("{cluster}-{suffix}"))
 }
 

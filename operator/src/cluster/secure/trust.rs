@@ -12,7 +12,7 @@ use quorate_transport::Certificate;
 use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Stage {
+pub(crate) enum Stage {
     Adding,
     Reissuing,
     Removing,
@@ -23,28 +23,28 @@ pub enum Stage {
 /// A CA bundle with the state of its rotation. It is stored as JSON, and holds no key.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
-pub struct Trust {
+pub(crate) struct Trust {
     /// The desired CAs, as PEM.
-    pub current: String,
+    pub(crate) current: String,
     /// The CAs that the rotation removes, as PEM.
-    pub former: String,
-    pub stage: Stage,
+    pub(crate) former: String,
+    pub(crate) stage: Stage,
     /// The Unix time at which all Secrets and members first had the files of this stage.
-    pub delivered_at: Option<i64>,
+    pub(crate) delivered_at: Option<i64>,
 }
 
 /// Returns the certificates of a PEM text. An invalid text has none.
-pub fn parse(pem: &str) -> Vec<Certificate> {
+pub(crate) fn parse(pem: &str) -> Vec<Certificate> {
     Certificate::parse_pem(pem.as_bytes()).unwrap_or_default()
 }
 
 impl Trust {
-    pub fn bundle(&self) -> String {
+    pub(crate) fn bundle(&self) -> String {
         format!("{}{}", self.current, self.former)
     }
 
     /// Starts a rotation if the desired CAs have changed. Expired CAs need none.
-    pub fn aim_at(&mut self, desired: &str, now: i64) {
+    pub(crate) fn aim_at(&mut self, desired: &str, now: i64) {
         let is_former = |ca: &Certificate| ca.not_after > now && !desired.contains(&ca.to_pem());
         let former = parse(&self.bundle()).into_iter().filter(is_former).map(|ca| ca.to_pem());
         let has_valid_ca = parse(&self.bundle()).iter().any(|ca| ca.not_after > now);
@@ -57,7 +57,7 @@ impl Trust {
     }
 
     /// Records that the files of this stage are in use, and ends the stage after the overlap.
-    pub fn delivered(&mut self, overlap_s: i64, now: i64) {
+    pub(crate) fn delivered(&mut self, overlap_s: i64, now: i64) {
         let (next, wait_s) = match self.stage {
             Stage::Adding => (Stage::Reissuing, overlap_s),
             Stage::Reissuing => (Stage::Removing, overlap_s),

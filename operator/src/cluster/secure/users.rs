@@ -10,11 +10,11 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 
 use super::issuance;
-use super::names::is_object_name;
 use crate::api::v1alpha1::{QuorateCluster, QuorateUser, UserStatus};
 use crate::cluster::desired::Cluster;
 use crate::conditions::{Finding, condition};
 use crate::objects::{Find as _, find_for_cluster};
+use crate::values::is_object_name;
 
 /// The access that the Secret of a user gives.
 pub(crate) enum State {

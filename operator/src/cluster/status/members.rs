@@ -11,7 +11,7 @@ const UNREACHABLE: &str = "Unreachable";
 
 /// Returns the ID of the cluster. A recorded ID changes only in a recovery: the survivor must have formed a new
 /// cluster, and the members of the lost cluster must have no leader.
-pub fn cluster_id(observed: &Observed) -> Option<Id> {
+pub(crate) fn cluster_id(observed: &Observed) -> Option<Id> {
     // A learner keeps reporting its last leader forever. So during a recovery, only a voter's report proves that the
     // lost cluster is back.
     let is_led = observed.reports.values().any(|report| {

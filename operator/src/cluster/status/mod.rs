@@ -39,7 +39,8 @@ mod ways_out;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
-pub use self::members::cluster_id;
+#[cfg(test)]
+pub(crate) use self::members::cluster_id;
 use self::remarks::Remarks;
 use self::routine::CREATING;
 pub(crate) use self::situation::Inputs;
