@@ -1,10 +1,32 @@
-//! Reads and writes quantities, durations, versions, names and hashes.
+//! Reads and writes IDs, quantities, durations, versions, names and hashes.
 
+use std::fmt;
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
+
+/// The number at the end of the name of a member's pod or PVC.
+pub(crate) type Ordinal = u32;
+
+/// ID of a member or a cluster. It prints as `etcdctl` does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Id(pub u64);
+
+impl fmt::Display for Id {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}", self.0)
+    }
+}
+
+impl std::str::FromStr for Id {
+    type Err = std::num::ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        u64::from_str_radix(text, 16).map(Self)
+    }
+}
 
 /// Returns the value of a quantity like `8Gi` or `500m`.
 pub(crate) fn number(quantity: &Quantity) -> Option<f64> {

@@ -19,7 +19,9 @@ use super::decide::rollback::Mark;
 use super::desired::{CONTAINER, Ports};
 use super::inventory::{Generation, Inventory, Role, Volume};
 use super::manifests::claims;
-use super::observed::{Claim, Observed, Ordinal, Pod, Recovery, Set};
+use super::observed::{
+    Changes, Claim, Founding, Observed, Ordinal, Pod, Recovery, Set, UnboundClaims,
+};
 use crate::api::keys::{
     CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, NAMESPACE_ANNOTATION, RESTORE,
     ROLLED_BACK_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION, TEMPLATE_LABEL,
@@ -132,16 +134,6 @@ pub(crate) fn class_of(claim: &PersistentVolumeClaim) -> Option<&String> {
     claim.spec.as_ref()?.storage_class_name.as_ref()
 }
 
-/// Tells which PVCs of a cluster have never had a volume.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum UnboundClaims {
-    #[default]
-    None,
-    Some,
-    /// No member has ever run.
-    All,
-}
-
 /// Returns whether a PVC has never had a volume, and so has no data. A PVC keeps the name of its volume for ever.
 pub(crate) fn is_unbound(claim: &PersistentVolumeClaim) -> bool {
     let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
@@ -178,12 +170,16 @@ impl Children {
     pub(crate) fn observed(&self, uid: &str) -> Observed {
         Observed {
             cluster_id: self.inventory.cluster_id(),
-            is_name_taken: self.is_name_taken,
-            seed_exists: self.seed.is_some(),
             recovery: self.recovery.as_ref().and_then(recovery),
             set: self.set.as_ref().and_then(set),
             pods: self.pods.iter().filter_map(|pod| self.pod(pod)).collect(),
             claims: self.observed_claims(uid),
+            founding: Founding {
+                is_name_taken: self.is_name_taken,
+                seed_exists: self.seed.is_some(),
+                ..Founding::default()
+            },
+            changes: Changes { unbound: self.unbound(), ..Changes::default() },
             ..Observed::default()
         }
     }

@@ -100,6 +100,8 @@ pub(crate) struct DesiredMembers {
     pub(crate) replace_member: Option<Id>,
     /// The lost cluster that a user has asked to recover from a survivor.
     pub(crate) recover: Option<Id>,
+    /// Whether `separate-copy` names the cluster from which the PVCs came, and not that of an earlier copy.
+    pub(crate) separates: bool,
 }
 
 impl Cluster {

@@ -13,9 +13,8 @@
 
 use std::fmt;
 
-use super::observed::{Id, Ordinal};
 use crate::api::v1alpha1::RestoreStatus;
-use crate::values::hash;
+use crate::values::{Id, Ordinal, hash};
 
 /// The prefix of the UID label of a former PVC. No cluster object has such a UID.
 pub(crate) const FORMER_UID: &str = "former-";

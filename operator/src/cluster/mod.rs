@@ -50,7 +50,6 @@ use k8s_openapi::jiff::Timestamp;
 use kube::Api;
 use tracing::instrument;
 
-use self::decide::Circumstances;
 use self::decide::step::Plan;
 use self::decide::wait::Wait;
 use self::execute::Executor;
@@ -135,13 +134,13 @@ async fn run_phases(
 
     // Apply.
     let applied = apply::apply(client, subject, &seen, &security).await;
+    seen.observed.changes.is_set_outdated = applied.is_set_outdated;
 
     // Decide. A step needs fresh reads, so a cached reconcile that finds a step ends here.
     observe::restore::request(client, subject, &mut seen).await?;
     let operator = &context.identity;
     let progress = security.progress(&subject.cluster, &seen);
-    let circumstances = Circumstances::of(subject, &seen, &applied, operator);
-    let mut choice = decide::next_step(&progress, &circumstances, Timestamp::now());
+    let mut choice = decide::next_step(&progress, Timestamp::now());
     if !choice.is_idle() {
         pass.end_if_cached_before_step().await;
     }

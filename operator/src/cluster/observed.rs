@@ -5,44 +5,21 @@
 //! a list.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use k8s_openapi::jiff::Timestamp;
 
+use super::inventory::Replacement;
 use crate::api::v1alpha1::Snapshot;
-
-pub(crate) type Ordinal = u32;
-
-/// ID of a member or a cluster. It prints as `etcdctl` does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Id(pub u64);
-
-impl fmt::Display for Id {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}", self.0)
-    }
-}
-
-impl std::str::FromStr for Id {
-    type Err = std::num::ParseIntError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        u64::from_str_radix(text, 16).map(Self)
-    }
-}
+pub(crate) use crate::values::{Id, Ordinal};
 
 /// One observation. Everything in it was read after the cluster object.
+///
+/// The planner's model test builds this value itself, so give a new field a value there too.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Observed {
     /// The ID that the status of the cluster object records. None until the cluster has formed.
     pub(crate) cluster_id: Option<Id>,
-    /// Whether a StatefulSet that this cluster does not own has its name.
-    pub(crate) is_name_taken: bool,
-    /// Whether the ConfigMap exists that lets one member form a new cluster.
-    pub(crate) seed_exists: bool,
     pub(crate) recovery: Option<Recovery>,
-    /// Set while a new cluster gets its keys from a backup.
-    pub(crate) restore: Option<Restore>,
     pub(crate) set: Option<Set>,
     pub(crate) pods: BTreeMap<Ordinal, Pod>,
     pub(crate) claims: BTreeMap<Ordinal, Claim>,
@@ -54,8 +31,52 @@ pub(crate) struct Observed {
     pub(crate) reports: BTreeMap<Ordinal, Report>,
     /// The other namespace whose pods the member list names. `members` then have the ordinals of those pods.
     pub(crate) copied_from: Option<String>,
+    /// The state of a restore under the same name.
+    pub(crate) replacement: Replacement,
+    pub(crate) founding: Founding,
+    pub(crate) changes: Changes,
+    pub(crate) risks: Risks,
+}
+
+/// The facts that decide whether a new or adopted cluster may start, and on which data.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Founding {
+    /// Whether a StatefulSet that this cluster does not own has its name.
+    pub(crate) is_name_taken: bool,
+    /// Whether the ConfigMap exists that lets one member form a new cluster.
+    pub(crate) seed_exists: bool,
+    /// Set while a new cluster gets its keys from a backup.
+    pub(crate) restore: Option<Restore>,
+    /// The other namespace in which the members last ran, according to the objects.
+    pub(crate) origin: Option<String>,
+    pub(crate) gate: Gate,
+}
+
+/// The facts that decide when a change of the spec may reach the StatefulSet.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Changes {
+    /// The start of the latest step, if another operator process recorded that step.
+    pub(crate) foreign_step_since: Option<Timestamp>,
+    /// Whether the StatefulSet has an outdated PVC template, and a dry run shows that the operator can recreate it.
+    pub(crate) is_set_outdated: bool,
+    /// Whether the next PVC would get another StorageClass than the spec names.
+    pub(crate) is_class_outdated: bool,
+    /// Whether the existing members must restart before new members can join with the desired settings.
+    pub(crate) must_roll_first: bool,
+    pub(crate) unbound: UnboundClaims,
+}
+
+/// The troubles that the pods and the member list do not show, and that make a usual step unsafe.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Risks {
     /// Pairs of a member and a peer to which it has no connection. Read only during a roll.
     pub(crate) disconnected: BTreeSet<(Id, Id)>,
+    /// The pods for which Kubernetes has found no node, or could not mount the volume, for longer than `repair.after`.
+    pub(crate) blocked: BTreeSet<Ordinal>,
+    /// The PVCs that were rolled back, and may have the only copy of some writes.
+    pub(crate) own_writes: BTreeSet<Ordinal>,
+    /// The advice for a user, if the member list comes from a [rolled-back](super::decide::rollback) disk.
+    pub(crate) rollback_advice: Option<String>,
 }
 
 /// The StatefulSet.
@@ -168,6 +189,39 @@ pub(crate) enum Restore {
     Done,
     /// The Job has failed with this message.
     Failed(String),
+}
+
+/// Tells which PVCs of a cluster have never had a volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum UnboundClaims {
+    #[default]
+    None,
+    Some,
+    /// No member has ever run.
+    All,
+}
+
+/// The reason, if any, to hold a new cluster back: see [`gate`](super::decide::gate). The default lets a cluster start and serve.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Gate {
+    pub(crate) withheld: Option<Withheld>,
+    /// Whether a user has replaced an outdated `fromBackup`, by `fromNewest` or by the annotation `start-from`.
+    pub(crate) has_other_source: bool,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Withheld {
+    pub(crate) cause: Cause,
+    pub(crate) message: String,
+}
+
+/// The reasons of the condition `Withheld`. If several searches give a reason, the last in this list counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Cause {
+    Searching,
+    SearchFailed,
+    BackupsFound,
+    OutdatedBackup,
 }
 
 impl Observed {

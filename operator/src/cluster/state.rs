@@ -11,10 +11,9 @@ use super::apply::forecast::rules::Forecast;
 use super::apply::slow_disks::SlowDisks;
 use super::children::Children;
 use super::decide::bootstrap::Bootstrap;
-use super::decide::gate::Gate;
 use super::decide::rollback::{Mark, Rollback};
 use super::desired::Cluster;
-use super::inventory::{Replacement, Shortage};
+use super::inventory::Shortage;
 use super::observed::{Observed, Ordinal};
 use super::replies::Replies;
 use super::topology::Nodes;
@@ -51,9 +50,7 @@ pub(crate) struct Observation {
     pub(crate) unmoved_dialer: Option<String>,
     pub(crate) start: Start,
     pub(crate) slow_disks: SlowDisks,
-    /// The state of a restore under the same name.
-    pub(crate) replacement: Replacement,
-    /// The request for that restore, with its snapshot or archive, if that was found.
+    /// The request for a restore under the same name, with its snapshot or archive, if that was found.
     pub(crate) restore_source: Option<(RestoreRequest, Box<Snapshot>)>,
 }
 
@@ -104,7 +101,6 @@ pub(crate) struct Start {
     pub(crate) bootstrap: Bootstrap,
     /// The target of `bootstrap.fromNewest`, or the target in which a user has chosen a backup.
     pub(crate) newest: Option<FromNewest>,
-    pub(crate) gate: Gate,
     pub(crate) searches: SearchJobs,
     /// Whether a user has replaced or accepted the data with which the cluster began.
     pub(crate) is_data_settled: bool,

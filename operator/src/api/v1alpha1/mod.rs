@@ -5,7 +5,7 @@
 //! - Stored objects lack the new field, so make it an `Option` or give it a default.
 //! - Regenerate the CRDs and the reference, as `.github/CONTRIBUTING.md` says. A field at the top of a cluster's spec
 //!   also goes into `charts/quorate/values.schema.json`, or Helm refuses it.
-//! - The rules in `cluster/decide` get a new field through `Circumstances`.
+//! - The rules in `cluster/decide` get a new field through `DesiredMembers`.
 //! - A field that stops the operator's steps, as `paused` does, also needs a variant of `Hold`.
 //! - An enum never gains a value, because the operator of an older release could not read the object after a rollback.
 //!   Add a field instead.

@@ -40,7 +40,8 @@ pub(crate) async fn apply(
     let Subject { object, children, cluster } = subject;
     let of_members = Box::pin(async {
         let unlabelled = relabel::relabel(client, cluster, children, security.own_secrets()).await;
-        let admits_clients = security.admits_clients(cluster) && seen.start.gate.withheld.is_none();
+        let admits_clients =
+            security.admits_clients(cluster) && seen.observed.founding.gate.withheld.is_none();
         let mut failures = objects::apply(client, cluster, children, seen, admits_clients).await;
         failures.extend(backend_quota::deliver(client, cluster, children, seen).await.err());
         failures.extend(unlabelled.failures);

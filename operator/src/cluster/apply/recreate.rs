@@ -29,7 +29,7 @@ pub(crate) async fn is_due(
         return Ok(false);
     };
     // `decide` checks this too. Checking here only avoids needless dry runs.
-    let is_safe = may_recreate_set(&cluster.desired, observed, children.unbound());
+    let is_safe = may_recreate_set(&cluster.desired, observed);
     if !is_safe || set.metadata.deletion_timestamp.is_some() {
         return Ok(false);
     }

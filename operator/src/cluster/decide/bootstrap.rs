@@ -121,7 +121,7 @@ impl Bootstrap {
     fn applies(&self, observed: &Observed) -> bool {
         let has_begun = self.attempt.is_some() || self.reported.is_some();
         // An attempt creates only the first PVC. So a seed or a second PVC shows that the cluster began in another way.
-        let began_otherwise = observed.seed_exists || observed.disks() > 1;
+        let began_otherwise = observed.founding.seed_exists || observed.disks() > 1;
         is_new(observed) && (has_begun || self.setting != Setting::Absent && !began_otherwise)
     }
 

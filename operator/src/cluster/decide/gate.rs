@@ -25,19 +25,10 @@ use super::wait::Wait;
 use crate::api::keys::ACCEPT_BOOTSTRAP;
 use crate::api::v1alpha1::{BootstrapPhase, ClusterStatus};
 use crate::cluster::desired::{Cluster, DesiredMembers};
-use crate::cluster::observed::{Observed, Restore};
+use crate::cluster::observed::{Cause, Gate, Observed, Restore, Withheld};
 
 /// The type of the condition.
 pub(crate) const WITHHELD: &str = "Withheld";
-
-/// The reasons of the condition [`WITHHELD`]. If several searches give a reason, the last in this list counts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Cause {
-    Searching,
-    SearchFailed,
-    BackupsFound,
-    OutdatedBackup,
-}
 
 impl Cause {
     const ALL: [Self; 4] =
@@ -51,12 +42,6 @@ impl Cause {
             Self::OutdatedBackup => "OutdatedBackup",
         }
     }
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Withheld {
-    pub(crate) cause: Cause,
-    pub(crate) message: String,
 }
 
 impl Withheld {
@@ -95,20 +80,12 @@ pub(super) fn accepting(Cluster { name, namespace, uid, .. }: &Cluster) -> Strin
     )
 }
 
-/// The default lets a cluster start and serve.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Gate {
-    pub(crate) withheld: Option<Withheld>,
-    /// Whether a user has replaced an outdated `fromBackup`, by `fromNewest` or by the annotation `start-from`.
-    pub(crate) has_other_source: bool,
-}
-
 impl Gate {
     /// Adjusts the plan for the members. A cluster that has a seed goes on forming, because only a restore under the
     /// same name can then replace its data, and that restore needs a cluster ID.
     pub(crate) fn amend(&self, plan: Plan, desired: &DesiredMembers, observed: &Observed) -> Plan {
         let Some(withheld) = &self.withheld else { return plan };
-        let is_filled = is_new(observed) && observed.restore == Some(Restore::Done);
+        let is_filled = is_new(observed) && observed.founding.restore == Some(Restore::Done);
         match plan {
             Plan::Do(Step::CreateSet { .. }) if is_filled => match observed.claims.get(&0) {
                 Some(claim) if self.has_other_source => {

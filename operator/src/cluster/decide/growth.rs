@@ -40,19 +40,15 @@ pub(crate) enum GrowthOrder {
     RollFirst,
 }
 
-/// Chooses the order for a cluster with a quorum. `must_roll_first` covers the reasons that [`Observed`] cannot show.
-pub(crate) fn order(
-    desired: &DesiredMembers,
-    observed: &Observed,
-    must_roll_first: bool,
-) -> GrowthOrder {
+/// Chooses the order for a cluster with a quorum.
+pub(crate) fn order(desired: &DesiredMembers, observed: &Observed) -> GrowthOrder {
     let is_small = |set: &Set| set.replicas < MEMBERS_WITHOUT_OUTAGE_MIN;
     let ends_outages = observed.set.as_ref().is_some_and(is_small)
         && desired.replicas >= MEMBERS_WITHOUT_OUTAGE_MIN;
     let is_full = |voter: &Member| observed.report(voter).is_some_and(|report| report.is_full);
     if !ends_outages {
         GrowthOrder::Any
-    } else if must_roll_first || observed.voters().any(is_full) {
+    } else if observed.changes.must_roll_first || observed.voters().any(is_full) {
         GrowthOrder::RollFirst
     } else {
         GrowthOrder::GrowFirst

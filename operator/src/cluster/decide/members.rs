@@ -14,7 +14,6 @@ use std::cmp::Reverse;
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
-use super::circumstances::Circumstances;
 use super::evidence::is_data_gone;
 use super::growth::{self, GrowthOrder};
 use super::replacement::{self, Turn};
@@ -26,15 +25,10 @@ use crate::cluster::observed::{
 };
 
 /// Chooses the next step for one observation.
-pub(crate) fn plan(
-    desired: &DesiredMembers,
-    observed: &Observed,
-    circumstances: &Circumstances,
-    now: Timestamp,
-) -> Plan {
+pub(crate) fn plan(desired: &DesiredMembers, observed: &Observed, now: Timestamp) -> Plan {
     let Some(set) = &observed.set else { return create(desired, observed) };
-    let order = growth::order(desired, observed, circumstances.must_roll_first);
-    Planner { desired, observed, circumstances, set, order, now }.plan()
+    let order = growth::order(desired, observed);
+    Planner { desired, observed, set, order, now }.plan()
 }
 
 /// Plans for a cluster without a StatefulSet: forms a new cluster, or starts the members of existing PVCs.
@@ -42,7 +36,7 @@ fn create(desired: &DesiredMembers, observed: &Observed) -> Plan {
     if let Some(uid) = observed.claims.values().find_map(|claim| claim.foreign.clone()) {
         return Plan::Wait(Wait::ForeignClaims { uid });
     }
-    if observed.is_name_taken {
+    if observed.founding.is_name_taken {
         return Plan::Wait(Wait::NameTaken);
     }
     if desired.is_refused {
@@ -56,7 +50,7 @@ fn create(desired: &DesiredMembers, observed: &Observed) -> Plan {
             Plan::Settled
         };
     }
-    match &observed.restore {
+    match &observed.founding.restore {
         // The restored PVC is gone. If the first member started now, it would form an empty cluster.
         Some(Restore::Done) if observed.disks() == 0 => {
             let reason = "its disk was deleted".to_owned();
@@ -73,7 +67,9 @@ fn create(desired: &DesiredMembers, observed: &Observed) -> Plan {
         }
     }
     match observed.disks() {
-        0 if !observed.seed_exists && observed.cluster_id.is_none() => Plan::Do(Step::CreateSeed),
+        0 if !observed.founding.seed_exists && observed.cluster_id.is_none() => {
+            Plan::Do(Step::CreateSeed)
+        }
         disks => Plan::Do(Step::CreateSet { replicas: disks.max(desired.replicas) }),
     }
 }
@@ -81,7 +77,6 @@ fn create(desired: &DesiredMembers, observed: &Observed) -> Plan {
 struct Planner<'a> {
     desired: &'a DesiredMembers,
     observed: &'a Observed,
-    circumstances: &'a Circumstances,
     set: &'a Set,
     order: GrowthOrder,
     now: Timestamp,
@@ -170,7 +165,7 @@ impl Planner<'_> {
             let wait = self.unreachable().unwrap_or(Wait::Forming);
             return Some(self.roll().unwrap_or(Plan::Wait(wait)));
         }
-        self.observed.seed_exists.then_some(Plan::Do(Step::DeleteSeed))
+        self.observed.founding.seed_exists.then_some(Plan::Do(Step::DeleteSeed))
     }
 
     // --- Without a quorum ------------------------------------------------------------------------------------------
@@ -263,7 +258,7 @@ impl Planner<'_> {
         // A volume that cannot be mounted may be intact, and a zone can come back. So this evidence never removes a member
         // by itself. It only lets the status offer a recovery, and lets a recovery go on that a user has requested.
         let is_blocked =
-            self.circumstances.blocked.contains(&ordinal) && self.is_down(ordinal, pod);
+            self.observed.risks.blocked.contains(&ordinal) && self.is_down(ordinal, pod);
         is_not_copied
             || is_blocked
             || self.fails_with_any_image(ordinal, pod)
@@ -277,7 +272,7 @@ impl Planner<'_> {
 
     /// Returns whether a rolled-back or diverged PVC may have the last copy of some writes. Only a user may discard that PVC.
     fn has_own_writes(&self, ordinal: Ordinal) -> bool {
-        self.circumstances.own_writes.contains(&ordinal)
+        self.observed.risks.own_writes.contains(&ordinal)
     }
 
     /// Returns whether another image would not help a failing pod, according to the evidence or to a user.
@@ -473,7 +468,7 @@ impl Planner<'_> {
 
     /// Returns whether a requested replacement would cost a PVC only to create another one of the former StorageClass.
     fn awaits_class(&self, member: &Member) -> bool {
-        self.circumstances.is_class_outdated && !self.needs_repair(member)
+        self.observed.changes.is_class_outdated && !self.needs_repair(member)
     }
 
     fn is_lost(&self, member: &Member) -> bool {
@@ -640,7 +635,7 @@ impl Planner<'_> {
             let voter = self.observed.voters().find(|voter| voter.id == *id)?;
             voter.ordinal.filter(|ordinal| *ordinal != besides && self.observed.is_healthy(voter))
         };
-        let mut pairs = self.observed.disconnected.iter();
+        let mut pairs = self.observed.risks.disconnected.iter();
         pairs.find_map(|(from, to)| Some(Wait::Connection { from: needed(from)?, to: needed(to)? }))
     }
 

@@ -14,10 +14,9 @@
 //! | otherwise | the reason of `members` or of TLS to wait, if there is one |
 
 pub(crate) mod bootstrap;
-pub(crate) mod circumstances;
 pub(crate) mod evidence;
 pub(crate) mod gate;
-mod growth;
+pub(super) mod growth;
 pub(crate) mod members;
 pub(crate) mod replacement;
 mod restore;
@@ -30,14 +29,12 @@ pub(crate) mod wait;
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
-pub(crate) use self::circumstances::Circumstances;
 use self::members::plan;
 use self::restore::{Next, Rules};
 use self::step::{Plan, RestoreStep, Step};
 use self::wait::Wait;
-use super::children::UnboundClaims;
 use super::desired::DesiredMembers;
-use super::observed::{Observed, Ordinal, Set};
+use super::observed::{Observed, Ordinal, Set, UnboundClaims};
 use super::secure::progress::{Progress, blocked};
 use crate::api::reasons;
 use crate::api::v1alpha1::{Hold, Phase, RestoreStatus};
@@ -70,13 +67,9 @@ pub(crate) fn switching(restore: Option<&RestoreStatus>) -> Wait {
 }
 
 /// Chooses at most one step that can affect the quorum, or the reason to wait.
-pub(crate) fn next_step(
-    progress: &Progress,
-    circumstances: &Circumstances,
-    now: Timestamp,
-) -> Choice {
+pub(crate) fn next_step(progress: &Progress, now: Timestamp) -> Choice {
     let Progress { cluster, observed, has_files, .. } = *progress;
-    let state = &circumstances.replacement;
+    let state = &observed.replacement;
     let (next, restore) =
         Rules { cluster, observed, state, has_certificates: has_files, now }.next();
     let only = |plan, restore| Choice { plan, preparation: None, restore };
@@ -85,10 +78,10 @@ pub(crate) fn next_step(
     }
     // The other process recorded the time by its own clock, which may be ahead of ours. So compare the absolute value.
     let is_recent = |since| now.duration_since(since).abs() < STEP_TIME_MAX;
-    if circumstances.foreign_step_since.is_some_and(is_recent) {
+    if observed.changes.foreign_step_since.is_some_and(is_recent) {
         return only(Plan::Wait(Wait::OtherOperator), restore);
     }
-    let members = || progress.amend(for_members(&cluster.desired, observed, circumstances, now));
+    let members = || progress.amend(for_members(&cluster.desired, observed, now));
     match next {
         Next::Members => only(members(), restore),
         Next::Prepare(step) => Choice { preparation: Some(*step), ..only(members(), restore) },
@@ -101,11 +94,9 @@ pub(crate) fn next_step(
 pub(crate) fn next_departure(
     desired: &DesiredMembers,
     observed: &Observed,
-    circumstances: &Circumstances,
     now: Timestamp,
 ) -> Option<Ordinal> {
-    let Plan::Do(Step::RemoveMember { ordinal, id }) = plan(desired, observed, circumstances, now)
-    else {
+    let Plan::Do(Step::RemoveMember { ordinal, id }) = plan(desired, observed, now) else {
         return None;
     };
     let is_asked = desired.replace_member == Some(id) || ordinal >= desired.replicas;
@@ -124,15 +115,10 @@ fn held(mut status: RestoreStatus, hold: Hold) -> RestoreStatus {
 }
 
 /// Plans for the members, without regard to TLS.
-fn for_members(
-    desired: &DesiredMembers,
-    observed: &Observed,
-    circumstances: &Circumstances,
-    now: Timestamp,
-) -> Plan {
+fn for_members(desired: &DesiredMembers, observed: &Observed, now: Timestamp) -> Plan {
     // Kubernetes creates PVCs from the StatefulSet's template, so replace an outdated template before any step that
     // leads to a new PVC.
-    if circumstances.is_set_outdated && may_recreate_set(desired, observed, circumstances.unbound) {
+    if observed.changes.is_set_outdated && may_recreate_set(desired, observed) {
         return Plan::Do(Step::RecreateSet);
     }
     // A copy of a cluster has a member list that names pods in another namespace. If a user asks to separate the copy,
@@ -140,20 +126,20 @@ fn for_members(
     let is_recovered =
         observed.recovery.as_ref().is_some_and(|it| Some(it.cluster) != observed.cluster_id);
     let mut desired = desired.clone();
-    if circumstances.is_separation_asked && observed.copied_from.is_some() && !is_recovered {
+    if desired.separates && observed.copied_from.is_some() && !is_recovered {
         desired.recover = observed.cluster_id;
     }
-    let plan = plan(&desired, observed, circumstances, now);
-    let plan = circumstances.gate.amend(plan, &desired, observed);
-    match (plan, circumstances.origin.clone()) {
+    let plan = plan(&desired, observed, now);
+    let plan = observed.founding.gate.amend(plan, &desired, observed);
+    match (plan, observed.founding.origin.clone()) {
         (Plan::Wait(Wait::ForeignClaims { uid }), Some(from)) => {
             Plan::Wait(Wait::CopiedClaims { uid, from })
         }
         // After a disk rollback the member list is outdated, and a recovery would choose its survivor from that list.
         (Plan::Wait(_) | Plan::Do(Step::StartRecovery { .. }), _)
-            if let Some(wait) = &circumstances.rollback =>
+            if let Some(advice) = &observed.risks.rollback_advice =>
         {
-            Plan::Wait(wait.clone())
+            Plan::Wait(Wait::RolledBack { message: advice.clone() })
         }
         (plan, _) => plan,
     }
@@ -165,23 +151,19 @@ fn for_members(
 /// create the same StatefulSet. And while the StatefulSet is gone, nothing restarts a deleted pod, so the members must
 /// have a quorum. If no PVC has ever been bound, there are no members to protect, and the outdated template may be the
 /// very reason why.
-pub(crate) fn may_recreate_set(
-    desired: &DesiredMembers,
-    observed: &Observed,
-    unbound: UnboundClaims,
-) -> bool {
+pub(crate) fn may_recreate_set(desired: &DesiredMembers, observed: &Observed) -> bool {
     // During a roll, the StatefulSet is the only record of the template that worked.
     let is_calm = |set: &Set| {
         // A roll waits for a member whose PVC gets no volume, and that PVC may be waiting for the new StatefulSet. So the
         // step then goes ahead between two restarts. If the operator crashes in the middle of the step, the running pods
         // stay as they are, but a deleted pod comes back with the desired template.
-        let may_be_stuck = unbound != UnboundClaims::None;
+        let may_be_stuck = observed.changes.unbound != UnboundClaims::None;
         set.settled_template.is_none() && (set.template == desired.template || may_be_stuck)
     };
     let would_return = !desired.is_refused
         && !desired.hibernated
         && observed.claims.values().all(|claim| claim.foreign.is_none());
-    let is_safe = (observed.has_quorum || unbound == UnboundClaims::All)
+    let is_safe = (observed.has_quorum || observed.changes.unbound == UnboundClaims::All)
         && observed.copied_from.is_none()
         && observed.set.as_ref().is_some_and(is_calm);
     is_safe && would_return
@@ -218,7 +200,7 @@ impl Progress<'_> {
         let member = self.misnamed()?;
         // If TLS between members fails, the switch must stop while a quorum can still reverse it.
         let is_risky = peer.waits_for_dialers() && peer.dials_tls();
-        let is_sound = observed.disconnected.is_empty()
+        let is_sound = observed.risks.disconnected.is_empty()
             && !self.replies.has_stale_peers()
             && observed.voters().all(|it| observed.is_healthy(it));
         // A copied cluster may still reach the original's members, so the quorum that it reports may be the original's.

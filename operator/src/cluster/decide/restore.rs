@@ -366,7 +366,7 @@ impl<'a> Rules<'a> {
         }
         let next = if self.observed.recovery.is_some() {
             Next::Do(Step::EndRecovery)
-        } else if self.observed.seed_exists {
+        } else if self.observed.founding.seed_exists {
             Next::Do(Step::DeleteSeed)
         } else {
             self.clean_up()

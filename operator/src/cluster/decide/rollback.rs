@@ -21,7 +21,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::wait::Wait;
 use crate::cluster::desired::Cluster;
 use crate::cluster::inventory::Generation;
 use crate::cluster::manifests::claims;
@@ -117,24 +116,22 @@ impl Rollback {
         (!forgotten.is_empty()).then_some(Self { sender, suspects, forgotten, is_final })
     }
 
-    pub(crate) fn wait(&self, cluster: &Cluster, generation: Generation) -> Wait {
+    pub(crate) fn advice(&self, cluster: &Cluster, generation: Generation) -> String {
         let sender = cluster.pod_name(self.sender);
         let claims =
             self.forgotten.iter().map(|at| claims::name(generation, &cluster.pod_name(*at)));
         let claims = Vec::from_iter(claims).join(", ");
         if self.is_final {
-            let message = format!(
+            return format!(
                 "{sender} has started a new cluster without knowing the members on {claims}, which cannot join it; \
                  salvage any newer writes from those PVCs, then delete them and their pods"
             );
-            return Wait::RolledBack { message };
         }
-        let message = format!(
+        format!(
             "the data of {sender} is older than the members on {claims}, as after a disk rollback; it still accepts \
              writes from connected clients, so stop them and save its snapshot; to keep the newer data, bring those members back, and \
              only then delete the PVC and pod of {sender}; to lose the newer data, delete their PVCs and pods"
-        );
-        Wait::RolledBack { message }
+        )
     }
 }
 
@@ -202,8 +199,7 @@ mod tests {
                 recovery,
                 ..Observed::default()
             };
-            let wait = Rollback::find(0, &[], &[Id(7)], &observed).unwrap().wait(&cluster, 0);
-            let message = wait.message(&cluster);
+            let message = Rollback::find(0, &[], &[Id(7)], &observed).unwrap().advice(&cluster, 0);
             assert!(message.contains("data-demo-1"), "{message}");
             assert_eq!(message.contains("PVC and pod of demo-0"), may_delete_sender, "{message}");
         }

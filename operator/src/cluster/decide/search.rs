@@ -12,9 +12,10 @@ use super::bootstrap::{
     AttemptState, DOUBT_PAUSE_MAX, DRY_RUN_FLAG, RETRY_PAUSE, choosing, describe, inert,
     is_printable, is_unknown_flag, place,
 };
-use super::gate::{Cause, Withheld, accepting};
+use super::gate::accepting;
 use crate::api::v1alpha1::FromNewest;
 use crate::cluster::desired::Cluster;
+use crate::cluster::observed::{Cause, Withheld};
 use crate::values::quote;
 
 #[derive(Clone, Debug)]

@@ -70,7 +70,7 @@ impl Executor<'_> {
         let failed = restore.filter(|it| it.phase == Phase::Failed);
         let Some(RestoreStatus { request, .. }) = failed else { return false };
         let mut is_unfinished = false;
-        for volume in self.seen.replacement.inventory.live() {
+        for volume in self.seen.observed.replacement.inventory.live() {
             if volume.is_own
                 && !volume.knows_failure_of(request)
                 && let Err(error) =
@@ -87,10 +87,10 @@ impl Executor<'_> {
 
     pub(super) async fn execute_restore(&self, step: &RestoreStep) -> Result<(), StepError> {
         let Self { context, object, cluster, .. } = *self;
+        let replacement = &self.seen.observed.replacement;
         match step {
             RestoreStep::Stage { generation, min_revision } => {
-                let request =
-                    self.seen.replacement.request.as_ref().map_or("", |request| &request.text);
+                let request = replacement.request.as_ref().map_or("", |request| &request.text);
                 let claim = claims::staged(cluster, *generation, request, *min_revision);
                 let claim = object.spec.common_metadata.added_to(&claim);
                 self.api().create(&PostParams::default(), &claim).await?;
@@ -125,7 +125,7 @@ impl Executor<'_> {
             RestoreStep::Commit { volume } => {
                 self.patch_claim(
                     volume,
-                    claims::committed(cluster, volume, self.seen.replacement.job.as_ref()),
+                    claims::committed(cluster, volume, replacement.job.as_ref()),
                 )
                 .await?
             }
@@ -142,8 +142,7 @@ impl Executor<'_> {
                 self.api::<StatefulSet>().delete_opt(&cluster.name, &params).await?;
             }
             RestoreStep::SetAside { volume, cluster } => {
-                let request =
-                    self.seen.replacement.inventory.restored().map(|(_, origin)| &origin.request);
+                let request = replacement.inventory.restored().map(|(_, origin)| &origin.request);
                 self.patch_claim(volume, claims::set_aside(*cluster, request)).await?;
             }
         }
@@ -177,7 +176,7 @@ impl Executor<'_> {
         let mut spec = jobs::filling(self.cluster, self.object, store, location, &into);
         jobs::name_owner(&mut spec, self.cluster);
         if let Some(replaced) =
-            self.seen.replacement.request.as_ref().and_then(|request| request.replaces)
+            self.seen.observed.replacement.request.as_ref().and_then(|request| request.replaces)
         {
             job::set_variable(&mut spec, REPLACES_VARIABLE, &replaced.to_string());
         }

@@ -283,7 +283,7 @@ impl Executor<'_> {
     /// Deletes the finished restore Job. As long as the Job's pod exists, Kubernetes keeps the first member's PVC, even
     /// if a user deletes that PVC.
     async fn delete_restore(&self) -> Result<(), StepError> {
-        if self.seen.observed.restore == Some(Restore::Done) {
+        if self.seen.observed.founding.restore == Some(Restore::Done) {
             let params = DeleteParams::background();
             self.api::<Job>().delete_opt(&self.cluster.restore_name(), &params).await?;
         }

@@ -50,7 +50,7 @@ pub(crate) async fn ask(cluster: &Cluster, clients: &Members, seen: &mut Observa
         let observed = &seen.observed;
         let is_no_member = match observed.cluster_id {
             Some(_) => observed.has_quorum && observed.member(ordinal).is_none(),
-            None => observed.seed_exists && ordinal != 0,
+            None => observed.founding.seed_exists && ordinal != 0,
         };
         if is_no_member {
             call.abort();

@@ -33,9 +33,10 @@ use tracing::instrument;
 use super::apply::slow_disks::SlowDisks;
 use super::children::{Children, is_ready, last_exit};
 use super::decide::rollback::marks;
-use super::decide::{Circumstances, next_departure};
+use super::decide::{growth, next_departure};
+use super::manifests::{self, successor};
 use super::secure::settings::Switches;
-use super::state::{Applied, Observation, Subject};
+use super::state::{Observation, Subject};
 use crate::api::keys::CLUSTER_LABEL;
 use crate::api::v1alpha1::QuorateCluster;
 use crate::cache::Pass;
@@ -118,7 +119,26 @@ pub(crate) async fn members(pass: &Pass, subject: &Subject, clients: &Members) -
     members::ask(&subject.cluster, clients, &mut seen).await;
     seen.rolled_back =
         marks(subject.children.rollback_marks(), seen.rollback.as_ref(), &seen.observed);
+    add_history(subject, &pass.context.identity, &mut seen);
     seen
+}
+
+/// Gives the planner the facts that earlier reconciles have recorded. `operator` is the identity of this process.
+fn add_history(
+    Subject { object, children, cluster }: &Subject,
+    operator: &str,
+    seen: &mut Observation,
+) {
+    let Observation { observed, outages, rollback, rolled_back, .. } = seen;
+    let operation = object.status.as_ref().and_then(|status| status.operation.as_ref());
+    let foreign = operation.filter(|operation| operation.by != operator);
+    observed.changes.foreign_step_since = foreign.map(|operation| operation.since.0);
+    observed.founding.origin = children.origin(&cluster.namespace);
+    observed.risks.rollback_advice =
+        rollback.as_ref().map(|rollback| rollback.advice(cluster, children.generation()));
+    observed.risks.own_writes = rolled_back.keys().copied().collect();
+    let blocked = outages.overdue.iter().filter(|(_, pod)| pod.is_blocked);
+    observed.risks.blocked = blocked.map(|(ordinal, _)| *ordinal).collect();
 }
 
 /// Reads the two facts that can hold back or advance the TLS ports of the next pod.
@@ -138,7 +158,8 @@ pub(crate) async fn port_gates(
     Ok(())
 }
 
-/// Asks the members for the peers that they cannot reach, and whether their disks are slow.
+/// Asks the members for the peers that they cannot reach, and whether their disks are slow. Also compares the
+/// present objects with the next pod's template.
 pub(crate) async fn connections_and_disks(
     subject: &Subject,
     switches: Switches,
@@ -150,13 +171,23 @@ pub(crate) async fn connections_and_disks(
     // Only a roll and a switch of peer TLS depend on the connections between members.
     let is_rolling = observed.pods.values().any(|pod| pod.template != cluster.desired.template);
     if observed.has_quorum && (is_rolling || switches.peer.waits_for_dialers()) {
-        observed.disconnected = members::disconnected(clients, observed).await;
+        observed.risks.disconnected = members::disconnected(clients, observed).await;
     }
     let ratings = members::slow_disks(clients, observed).await;
-    let circumstances = Circumstances::of(subject, seen, &Applied::default(), "");
-    let removal =
-        next_departure(&cluster.desired, &seen.observed, &circumstances, Timestamp::now());
+    observed.changes.must_roll_first = must_roll_first(subject);
+    observed.changes.is_class_outdated =
+        children.set.as_ref().is_some_and(|set| successor::has_other_class(cluster, set));
+    let removal = next_departure(&cluster.desired, observed, Timestamp::now());
     let suspects = seen.rolled_back.keys();
     seen.slow_disks = SlowDisks::new(cluster, &seen.observed, ratings, children, removal)
         .without(suspects.map(|ordinal| cluster.pod_name(*ordinal)), &children.pods);
+}
+
+/// Returns whether the cluster must roll before it grows. [`growth`] explains each reason.
+fn must_roll_first(Subject { children, cluster, .. }: &Subject) -> bool {
+    let template = manifests::template(cluster, children.generation());
+    let desired = cluster.spec.common_metadata.added_to(&template);
+    let is_obstructed =
+        children.working_template().is_some_and(|old| growth::is_obstructed(&old, &desired));
+    is_obstructed || successor::is_outdated(cluster, children) || children.out_of_memory().is_some()
 }

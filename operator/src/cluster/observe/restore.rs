@@ -30,19 +30,20 @@ pub(crate) async fn request(
     let served = seen.replies.statuses.values().filter_map(|status| Some(status.header?.revision));
     let bounds =
         served.map(|revision| (revision / REVISION_STEP + 1).saturating_mul(REVISION_STEP));
-    seen.replacement = Replacement {
+    seen.observed.replacement = Replacement {
         inventory: subject.children.inventory.clone(),
         reported: status.restore,
         highest_revision: bounds.chain(status.revision_bound).max().unwrap_or(0),
         ..Replacement::default()
     };
     if let Some(text) = subject.object.annotations().get(RESTORE) {
-        seen.replacement.request = Some(read_request(client, &subject.cluster, text, seen).await?);
+        seen.observed.replacement.request =
+            Some(read_request(client, &subject.cluster, text, seen).await?);
     }
-    let Replacement { inventory, request, reported, .. } = &seen.replacement;
+    let Replacement { inventory, request, reported, .. } = &seen.observed.replacement;
     let is_staged = inventory.volumes.iter().any(|volume| volume.role == Role::Staged);
     if request.is_some() || reported.is_some() || is_staged {
-        seen.replacement.job = read_job(client, subject, &mut seen.start).await?;
+        seen.observed.replacement.job = read_job(client, subject, &mut seen.start).await?;
     }
     Ok(())
 }
@@ -67,7 +68,7 @@ async fn read_request(
         let source = id(former).map(|id| Source::Former(id, request.skip_claims.clone()));
         return answer(replaces, source.unwrap_or_else(|invalid| invalid));
     }
-    if replaces != seen.replacement.inventory.cluster_id() {
+    if replaces != seen.observed.replacement.inventory.cluster_id() {
         return answer(replaces, Source::Backup);
     }
     let from = request.backup.clone();

@@ -11,11 +11,11 @@ use crate::api::keys::{FORECASTS_LABEL, SEARCHED, START_FROM};
 use crate::api::v1alpha1::{FromNewest, QuorateBackupSchedule};
 use crate::backup::Outcome;
 use crate::cluster::decide::bootstrap;
-use crate::cluster::decide::gate::{Cause, WITHHELD, Withheld};
+use crate::cluster::decide::gate::WITHHELD;
 use crate::cluster::decide::search::{self, FirstData, Search};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::jobs;
-use crate::cluster::observed::Observed;
+use crate::cluster::observed::{Cause, Observed, Withheld};
 use crate::cluster::state::{Start, Subject};
 use crate::objects::{Find as _, belongs_to, find_for_cluster};
 
@@ -34,11 +34,11 @@ impl<'a> Searches<'a> {
         Self { client, subject, all: None, claimed: Vec::new() }
     }
 
-    /// Sets `start.gate`, or the source of a user's choice, for a cluster that would serve empty. A cluster that has served
+    /// Sets `observed.founding.gate`, or the source of a user's choice, for a cluster that would serve empty. A cluster that has served
     /// needs no request to Kubernetes.
     pub(super) async fn before_empty_start(
         &mut self,
-        observed: &Observed,
+        observed: &mut Observed,
         start: &mut Start,
     ) -> kube::Result<()> {
         let Subject { object, children, cluster } = self.subject;
@@ -52,7 +52,7 @@ impl<'a> Searches<'a> {
         {
             return Ok(());
         }
-        let has_formed = !bootstrap::is_new(observed) || observed.seed_exists;
+        let has_formed = !bootstrap::is_new(observed) || observed.founding.seed_exists;
         let chosen = self.choice().filter(|_| !has_formed);
         let targets = self.scheduled_targets().await?;
         let searches = self.read(targets, chosen.is_none() && !has_attempt, start).await?;
@@ -60,7 +60,7 @@ impl<'a> Searches<'a> {
         // From the first attempt on, the rules of `bootstrap.fromNewest` hold the cluster back.
         if !has_attempt {
             let first = if has_formed { FirstData::Formed } else { FirstData::Empty };
-            start.gate.withheld = search::withheld(cluster, &searches, reported, first);
+            observed.founding.gate.withheld = search::withheld(cluster, &searches, reported, first);
         }
         Ok(())
     }
@@ -129,7 +129,7 @@ impl<'a> Searches<'a> {
         Ok(match observed.cluster_id {
             // The client Service follows the cluster ID, unless the status has recorded a reason against that.
             Some(_) => was_withheld,
-            None if observed.seed_exists => true,
+            None if observed.founding.seed_exists => true,
             None if bootstrap::is_new(observed) => has_no_data && !has_source,
             None if has_source => false,
             // The operator deletes the Jobs when it admits clients, so they still show a wait that the status has lost.

@@ -19,17 +19,16 @@ use crate::backup::settings::knows_keys;
 use crate::backup::{self, Outcome};
 use crate::cluster::children::tag;
 use crate::cluster::decide::bootstrap::{self, Attempt, AttemptState, Setting};
-use crate::cluster::decide::gate::{Cause, Withheld};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::jobs;
-use crate::cluster::observed::{Observed, Restore};
+use crate::cluster::observed::{Cause, Observed, Restore, Withheld};
 use crate::cluster::sizing::restore::Remedy;
 use crate::cluster::state::{Start, Subject};
 use crate::job_state::{End, end_of};
 use crate::objects::{Find as _, belongs_to};
 use crate::values::tag_of;
 
-/// Reads the Job, and sets `observed.restore`. A cluster that has started needs no request to Kubernetes.
+/// Reads the Job, and sets `observed.founding.restore`. A cluster that has started needs no request to Kubernetes.
 pub(super) async fn read(
     client: &Client,
     subject: &Subject,
@@ -55,9 +54,9 @@ pub(super) async fn read(
     let mut searches = Searches::new(client, subject);
     searches.before_empty_start(observed, &mut start).await?;
     if !is_restored && bootstrap::is_new(observed) {
-        observed.restore =
+        observed.founding.restore =
             read_first_job(client, subject, observed, &mut searches, &mut start).await?;
-        if matches!(observed.restore, Some(Restore::Running | Restore::NotStarted(_))) {
+        if matches!(observed.founding.restore, Some(Restore::Running | Restore::NotStarted(_))) {
             // The cluster is new, so no member has run on its first PVC.
             let claim = cluster.claim_name(0);
             start.lost = lost_restore::find(client, cluster, &claim, Timestamp::now()).await?;
@@ -71,7 +70,7 @@ pub(super) async fn read(
 async fn read_first_job(
     client: &Client,
     subject: &Subject,
-    observed: &Observed,
+    observed: &mut Observed,
     searches: &mut Searches<'_>,
     start: &mut Start,
 ) -> kube::Result<Option<Restore>> {
@@ -89,10 +88,11 @@ async fn read_first_job(
         return Ok(start.bootstrap.restore(observed, Timestamp::now()));
     }
     // A Job of `fromBackup` has come first, so any other source can only replace its result.
-    start.gate.has_other_source = start.newest.take().is_some();
+    observed.founding.gate.has_other_source = start.newest.take().is_some();
     let restore = read_from_backup(client, cluster, start).await?;
     if restore == Some(Restore::Done) {
-        start.gate.withheld = check_age(client, subject, searches, start).await?;
+        observed.founding.gate.withheld =
+            check_age(client, subject, observed, searches, start).await?;
     }
     Ok(restore)
 }
@@ -114,6 +114,7 @@ async fn named_backup(
 async fn check_age(
     client: &Client,
     subject: &Subject,
+    observed: &Observed,
     searches: &mut Searches<'_>,
     start: &mut Start,
 ) -> kube::Result<Option<Withheld>> {
@@ -132,7 +133,7 @@ async fn check_age(
     let reported = Withheld::reported(&object.status_or_default());
     if start.is_data_settled {
         Ok(None)
-    } else if start.gate.has_other_source {
+    } else if observed.founding.gate.has_other_source {
         Ok(warned.or(reported.filter(|it| it.cause != Cause::Searching)))
     } else if let Some(known) = warned.or(reported.filter(|it| it.cause == Cause::OutdatedBackup)) {
         Ok(Some(known))
@@ -369,8 +370,8 @@ mod tests {
         };
         let start = read(client, &subject, &mut observed).await.unwrap();
         let now = Timestamp::now();
-        let plan = plan(&cluster.desired, &observed, &Default::default(), now);
-        let plan = start.gate.amend(plan, &cluster.desired, &observed);
+        let plan = plan(&cluster.desired, &observed, now);
+        let plan = observed.founding.gate.amend(plan, &cluster.desired, &observed);
         let choice = Choice { plan: plan.clone(), preparation: None, restore: None };
         let inputs = status::Inputs {
             subject: &subject,

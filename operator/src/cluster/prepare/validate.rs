@@ -8,7 +8,9 @@ use std::time::Duration;
 use kube::ResourceExt as _;
 use serde_json::{Value, json};
 
-use crate::api::keys::{ADOPT_CLAIMS, RECOVER_QUORUM, REPLACE_MEMBER, RESTART, ROTATE_CA};
+use crate::api::keys::{
+    ADOPT_CLAIMS, ADOPTED_FROM, RECOVER_QUORUM, REPLACE_MEMBER, RESTART, ROTATE_CA, SEPARATE_COPY,
+};
 use crate::api::v1alpha1::{
     ClientService, ClusterSpec, CompactionMode, Config, ConfigSwitches, PodSettings, QuorateCluster,
 };
@@ -36,17 +38,22 @@ pub(crate) struct Limits {
     /// The lowest version that the members last ran, which is the version of the cluster.
     pub(crate) version: Option<Version>,
     pub(crate) quota: QuotaFacts,
+    /// The UIDs of the clusters from which the PVCs were adopted.
+    pub(crate) adopted_from: Vec<String>,
 }
 
 impl Limits {
     /// Returns the limits that the existing PVCs put on the spec: their size, the version that last ran on them, and
     /// their quota. `uid` is that of the cluster object.
     pub(crate) fn of(children: &Children, uid: &str) -> Self {
+        let formers =
+            children.claims.iter().filter_map(|claim| claim.annotations().get(ADOPTED_FROM));
         Self {
             claims_bytes_max: children.claims_bytes_max(uid),
             claims_bytes_min: children.claims.iter().filter_map(granted_bytes).min().unwrap_or(0),
             version: evidence::cluster_version(children.observed_claims(uid).values()),
             quota: QuotaFacts::of(children, uid),
+            adopted_from: formers.cloned().collect(),
         }
     }
 }
@@ -68,7 +75,7 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
     validation_errors.extend(pod_error("", &spec.pods));
     validation_errors.extend(switches::errors(spec));
     let defaults = object.recorded_defaults().config;
-    let Limits { quota, .. } = limits;
+    let Limits { quota, adopted_from, .. } = limits;
     let (quota_bytes, provisional) = quota.choose(object, sizes.storage_bytes);
     let hashed_quota = quota.delivery.hashed_quota(spec, quota_bytes);
     let flag_bytes = quota.next_flag_bytes(object, quota_bytes);
@@ -93,6 +100,7 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         repair_after,
         replace_member,
         recover,
+        separates: annotation(SEPARATE_COPY).is_some_and(|uid| adopted_from.contains(&uid)),
     };
     Cluster {
         name: object.name_any(),

@@ -28,7 +28,8 @@ pub(crate) fn cluster_id(observed: &Observed) -> Option<Id> {
     }
     // Without a seed, the PVCs come from a deleted cluster. They may be too few to elect a leader, so accept the ID
     // from a member without a leader too.
-    let found = |report| formed(report).or((!observed.seed_exists).then_some(report.cluster));
+    let found =
+        |report| formed(report).or((!observed.founding.seed_exists).then_some(report.cluster));
     let mut reports = observed.reports.keys().filter_map(|at| observed.credible_report(*at));
     observed.cluster_id.or_else(|| reports.find_map(found))
 }

@@ -68,7 +68,8 @@ pub(crate) const NEWER_BACKUP: &str = "NewerBackup";
 pub(crate) fn build(inputs: &Inputs) -> ClusterStatus {
     let Inputs { subject, seen, applied, choice, operator, now, .. } = *inputs;
     let Subject { object, children, cluster } = subject;
-    let Observation { observed, start, replacement, .. } = seen;
+    let Observation { observed, start, .. } = seen;
+    let replacement = &observed.replacement;
     let old = &object.status_or_default();
     let generation = object.metadata.generation;
     let volumes = Volumes::of(subject, seen, old, now);
@@ -171,7 +172,7 @@ fn restore_need(Inputs { seen, choice, .. }: &Inputs, old: &ClusterStatus) -> Re
     };
     RestoreNeed {
         goes_on: old.restore.as_ref().is_some_and(|before| before.request == restore.request),
-        shortage: seen.replacement.job.as_ref().and_then(|job| job.shortage),
+        shortage: seen.observed.replacement.job.as_ref().and_then(|job| job.shortage),
     }
 }
 

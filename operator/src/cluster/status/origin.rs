@@ -14,7 +14,7 @@ pub(super) fn amend(conditions: &mut Vec<Condition>, inputs: &Inputs, old: &[Con
         |type_, found| condition(old, subject.object.metadata.generation, type_, found, now);
 
     // A withheld cluster has no client Service, however well its members work.
-    if let Some(withheld) = &seen.start.gate.withheld {
+    if let Some(withheld) = &seen.observed.founding.gate.withheld {
         for type_ in ["Ready", "Available"] {
             let is_claim = |found: &&mut Condition| found.type_ == type_ && found.status == "True";
             if let Some(claim) = conditions.iter_mut().find(is_claim) {

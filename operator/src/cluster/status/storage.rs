@@ -129,10 +129,10 @@ mod tests {
 
     use super::*;
     use crate::api::v1alpha1::QuorateCluster;
-    use crate::cluster::children::UnboundClaims;
     use crate::cluster::manifests::successor::successor;
     use crate::cluster::manifests::tests::object;
     use crate::cluster::manifests::{claim, stateful_set};
+    use crate::cluster::observed::UnboundClaims;
     use crate::cluster::prepare::validate::{Limits, validate};
 
     fn with_class(class: Option<&str>) -> (QuorateCluster, Cluster) {

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use super::cluster;
 use crate::api::v1alpha1::AuthStatus;
+use crate::cluster::decide::next_step;
 use crate::cluster::decide::step::{Plan, Step};
-use crate::cluster::decide::{Circumstances, next_step};
 use crate::cluster::desired::{Cluster, Ports, Schemes};
 use crate::cluster::observed::{Claim, Disk, Id, Member, Observed, Pod, Report, Set};
 use crate::cluster::replies::{Refusal, Replies};
@@ -124,12 +124,7 @@ impl World {
         };
         let next =
             cluster.clone().with_ports(switches.next(progress.gates()), switches.peer.dials_tls());
-        let planned = next_step(
-            &Progress { cluster: &next, ..progress },
-            &Circumstances::default(),
-            Timestamp::MAX,
-        )
-        .plan;
+        let planned = next_step(&Progress { cluster: &next, ..progress }, Timestamp::MAX).plan;
         match planned {
             Plan::Do(Step::OfferTemplate) => {
                 self.settled.get_or_insert(std::mem::replace(&mut self.offered, next));

@@ -32,7 +32,7 @@ fn id(seen: &Seen, ordinal: Ordinal) -> Id {
 #[test]
 fn blocked_member_is_replaced_only_on_request() {
     let (world, mut seen) = stopped(3, &[1]);
-    seen.circumstances.blocked.insert(1);
+    seen.observed.risks.blocked.insert(1);
     assert_eq!(world.plan(&seen), Plan::Settled);
     seen.wanted.replace_member = Some(id(&seen, 1));
     assert_eq!(world.plan(&seen), Plan::Do(Step::RemoveMember { ordinal: 1, id: id(&seen, 1) }));
@@ -43,7 +43,7 @@ fn blocked_majority_is_recovered_only_on_request() {
     let (world, mut seen) = stopped(3, &[0, 2]);
     let cluster = seen.observed.cluster_id.unwrap();
     let with = |seen: &mut Seen, blocked: &[Ordinal], is_asked: bool| {
-        seen.circumstances.blocked = blocked.iter().copied().collect();
+        seen.observed.risks.blocked = blocked.iter().copied().collect();
         seen.wanted.recover = is_asked.then_some(cluster);
         world.plan(seen)
     };
@@ -66,7 +66,7 @@ fn own_writes_keep_a_rolled_back_pvc_until_a_user_gives_them_up() {
         let (world, mut seen) = stopped(replicas, &[0]);
         seen.observed.pods.get_mut(&0).unwrap().disk = Disk::Lost;
         let without_own_writes = world.plan(&seen);
-        seen.circumstances.own_writes.insert(0);
+        seen.observed.risks.own_writes.insert(0);
         let kept = Plan::Wait(Wait::OwnWrites { ordinal: 0, id: id(&seen, 0) });
         assert_ne!(without_own_writes, kept);
         assert_eq!(world.plan(&seen), kept);
@@ -80,14 +80,14 @@ fn own_writes_outweigh_a_lost_node() {
     let (world, mut seen) = stopped(3, &[0]);
     let pod = seen.observed.pods.get_mut(&0).unwrap();
     (pod.disk, pod.node_lost_since) = (Disk::Fine, Some(Timestamp::MIN));
-    seen.circumstances.own_writes.insert(0);
+    seen.observed.risks.own_writes.insert(0);
     assert!(matches!(world.plan(&seen), Plan::Wait(Wait::OwnWrites { .. })));
 }
 
 #[test]
 fn scale_down_discards_no_own_writes() {
     let (world, mut seen) = stopped(3, &[2]);
-    seen.circumstances.own_writes.insert(2);
+    seen.observed.risks.own_writes.insert(2);
     seen.wanted.replicas = 2;
     assert!(matches!(world.plan(&seen), Plan::Wait(Wait::OwnWrites { ordinal: 2, .. })));
 }

@@ -165,7 +165,7 @@ fn roll_waits_until_remaining_members_are_connected() {
     let without = |from: usize, to: usize| {
         let mut seen = world.observe();
         let members = &seen.observed.members;
-        seen.observed.disconnected.insert((members[from].id, members[to].id));
+        seen.observed.risks.disconnected.insert((members[from].id, members[to].id));
         world.plan(&seen)
     };
     assert_eq!(without(1, 0), Plan::Wait(Wait::Connection { from: 1, to: 0 }));
@@ -189,9 +189,9 @@ fn copy_becomes_independent_only_on_request() {
         seen.observed.has_quorum = true;
         assert_eq!(world.plan(&seen), copied);
         world.wanted.recover = (!separates).then_some(cluster);
-        world.requests.separates = separates;
+        world.wanted.separates = separates;
         assert!(steps(&mut world).contains("the peer URL of its pod"));
-        assert!(!world.requests.separates);
+        assert!(!world.wanted.separates);
         assert_ne!(world.cluster_id, Some(cluster));
     }
 }

@@ -111,14 +111,14 @@ fn disks_of_another_cluster_stop_the_bootstrap() {
     };
     let observed = Observed { claims: BTreeMap::from([(2, claim)]), ..Observed::default() };
     let wanted = World::new(1).wanted;
-    let planned = plan(&wanted, &observed, &Default::default(), Timestamp::UNIX_EPOCH);
+    let planned = plan(&wanted, &observed, Timestamp::UNIX_EPOCH);
     assert_eq!(planned, Plan::Wait(Wait::ForeignClaims { uid }));
 }
 
 #[test]
 fn deleted_disk_of_a_restore_forms_no_cluster() {
-    let observed = Observed { restore: Some(Restore::Done), ..Observed::default() };
-    let planned =
-        plan(&World::new(1).wanted, &observed, &Default::default(), Timestamp::UNIX_EPOCH);
+    let mut observed = Observed::default();
+    observed.founding.restore = Some(Restore::Done);
+    let planned = plan(&World::new(1).wanted, &observed, Timestamp::UNIX_EPOCH);
     assert!(matches!(planned, Plan::Wait(Wait::RestoreFailed { .. })), "{planned:?}");
 }

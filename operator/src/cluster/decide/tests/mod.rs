@@ -152,7 +152,7 @@ fn hibernates_after_deleted_disks_are_replaced() {
 fn step_of_another_operator_ends_first() {
     let mut world = World::new(1);
     let mut seen = world.observe();
-    seen.circumstances.foreign_step_since = Some(Timestamp::UNIX_EPOCH);
+    seen.observed.changes.foreign_step_since = Some(Timestamp::UNIX_EPOCH);
     assert_eq!(world.plan(&seen), Plan::Wait(Wait::OtherOperator));
     (0..8).for_each(|_| world.advance());
     assert_eq!(world.plan(&seen), Plan::Do(Step::CreateSeed));

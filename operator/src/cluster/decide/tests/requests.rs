@@ -4,15 +4,14 @@ use k8s_openapi::jiff::Timestamp;
 
 use super::world::World;
 use super::{created, steps, turn};
-use crate::cluster::children::UnboundClaims;
 use crate::cluster::decide::members::plan;
 use crate::cluster::decide::replacement::Turn;
 use crate::cluster::decide::step::{Plan, Step};
 use crate::cluster::decide::wait::Wait;
-use crate::cluster::decide::{Circumstances, may_recreate_set, next_departure};
+use crate::cluster::decide::{may_recreate_set, next_departure};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::tests::object;
-use crate::cluster::observed::{Disk, Id, Observed, Set};
+use crate::cluster::observed::{Disk, Id, Observed, Set, UnboundClaims};
 use crate::cluster::prepare::validate::{Limits, validate};
 use crate::cluster::status::tests::outdated;
 
@@ -34,9 +33,7 @@ fn replacing(replicas: u32) -> (Cluster, Observed) {
 #[test]
 fn only_member_is_replaced_after_a_scale_up() {
     let (mut cluster, observed) = replacing(1);
-    let next = |cluster: &Cluster| {
-        plan(&cluster.desired, &observed, &Circumstances::default(), Timestamp::UNIX_EPOCH)
-    };
+    let next = |cluster: &Cluster| plan(&cluster.desired, &observed, Timestamp::UNIX_EPOCH);
     let Plan::Wait(wait) = next(&cluster) else { panic!("the only member is removed") };
     assert_eq!(wait, Wait::OnlyMember { ordinal: 0 });
     assert!(wait.message(&cluster).contains("raise `replicas` first"));
@@ -48,8 +45,9 @@ fn only_member_is_replaced_after_a_scale_up() {
 fn only_a_requested_replacement_waits_for_the_new_class() {
     let (cluster, mut observed) = replacing(3);
     let next = |observed: &Observed, is_class_outdated| {
-        let circumstances = Circumstances { is_class_outdated, ..Circumstances::default() };
-        plan(&cluster.desired, observed, &circumstances, Timestamp::UNIX_EPOCH)
+        let mut observed = observed.clone();
+        observed.changes.is_class_outdated = is_class_outdated;
+        plan(&cluster.desired, &observed, Timestamp::UNIX_EPOCH)
     };
     assert_eq!(next(&observed, false), Plan::Do(Step::RemoveMember { ordinal: 0, id: Id(0) }));
     assert_eq!(next(&observed, true), Plan::Wait(Wait::StorageClass));
@@ -80,8 +78,11 @@ fn roll_that_waits_for_an_unbound_claim_lets_the_set_be_recreated() {
 
 /// Returns whether the StatefulSet may be recreated if no PVC, some PVCs or all PVCs are unbound.
 fn may_recreate(cluster: &Cluster, observed: &Observed) -> [bool; 3] {
-    [UnboundClaims::None, UnboundClaims::Some, UnboundClaims::All]
-        .map(|unbound| may_recreate_set(&cluster.desired, observed, unbound))
+    [UnboundClaims::None, UnboundClaims::Some, UnboundClaims::All].map(|unbound| {
+        let mut observed = observed.clone();
+        observed.changes.unbound = unbound;
+        may_recreate_set(&cluster.desired, &observed)
+    })
 }
 
 #[test]
@@ -92,9 +93,8 @@ fn healthy_member_departs_only_after_the_others_have_joined() {
         |observed| observed.pods.get_mut(&2).unwrap().is_ready = false,
     ];
     let (cluster, joined) = replacing(3);
-    let departure = |observed: &Observed| {
-        next_departure(&cluster.desired, observed, &Circumstances::default(), Timestamp::UNIX_EPOCH)
-    };
+    let departure =
+        |observed: &Observed| next_departure(&cluster.desired, observed, Timestamp::UNIX_EPOCH);
     for (number, stage) in stages.into_iter().enumerate() {
         let mut observed = joined.clone();
         stage(&mut observed);

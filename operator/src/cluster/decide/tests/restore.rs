@@ -45,7 +45,7 @@ fn failed_restore_stays_failed_and_harmless() {
     assert_eq!(world.observe().observed.pods, before.pods);
 
     let mut seen = world.observe();
-    seen.circumstances.replacement.job = None;
+    seen.observed.replacement.job = None;
     assert_eq!(world.decide(&seen).preparation, None, "a cleanup of Jobs starts no restore");
     world.lose_disk(1);
     assert!(steps(&mut world).contains("remove member 1"), "repairs go on");

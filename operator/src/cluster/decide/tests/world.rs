@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use crate::api::v1alpha1::QuorateCluster;
-use crate::cluster::decide::Circumstances;
 use crate::cluster::decide::bootstrap::Bootstrap;
 use crate::cluster::desired::{Cluster, DesiredMembers};
 use crate::cluster::inventory::{self, Request};
@@ -44,8 +43,6 @@ pub(crate) struct Requests {
     pub(crate) is_paused: bool,
     /// Whether `storage.size` differs from the size in the StatefulSet.
     pub(crate) is_resized: bool,
-    /// Whether the cluster has the annotation `separate-copy`.
-    pub(crate) separates: bool,
     pub(crate) restore: Option<Request>,
     /// The prefix in `bootstrap.fromNewest`.
     pub(crate) from_newest: Option<String>,
@@ -156,7 +153,6 @@ pub(crate) struct World {
 #[derive(Clone, Debug)]
 pub(crate) struct Seen {
     pub(crate) observed: Observed,
-    pub(crate) circumstances: Circumstances,
     bootstrap: Bootstrap,
     pub(crate) wanted: DesiredMembers,
     requests: Requests,
@@ -186,6 +182,7 @@ impl World {
             repair_after: std::time::Duration::from_secs(10),
             replace_member: None,
             recover: None,
+            separates: false,
         };
         Self {
             rng: fastrand::Rng::with_seed(seed),

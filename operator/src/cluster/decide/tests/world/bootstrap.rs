@@ -119,7 +119,7 @@ impl World {
         if self.starts.attempts.is_empty() || seen.observed.cluster_id.is_some() {
             return;
         }
-        assert_eq!(seen.observed.restore, Some(Restore::Done), "{self:#?}");
+        assert_eq!(seen.observed.founding.restore, Some(Restore::Done), "{self:#?}");
         let filled = self.starts.filled.map(|uid| uid.to_string());
         let is_filled = Some(&seen.observed.claims[&0].uid) == filled.as_ref();
         assert!(is_filled, "members start on a PVC that no Job has filled: {self:#?}");
@@ -241,7 +241,7 @@ impl World {
             self.requests.choice.get_or_insert_with(|| "a.db".to_owned());
         }
         // A user deletes the filled PVC if its Job was lost, or if the source has changed during that Job.
-        let restore = self.observe().observed.restore;
+        let restore = self.observe().observed.founding.restore;
         if restore.is_some_and(|it| it != Restore::Done) && !self.members.is_empty() {
             self.delete_first_claim();
         }

@@ -1,7 +1,7 @@
 //! The operator's cache of Kubernetes objects. Each kind of object may have another age.
 
 use super::{Seen, World};
-use crate::cluster::observed::Observed;
+use crate::cluster::observed::{Founding, Observed};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 #[derive(Debug, Default)]
@@ -50,18 +50,22 @@ impl Cache {
             set: of_set.observed.set.clone(),
             pods: any().observed.pods.clone(),
             claims: of_claims.observed.claims.clone(),
-            seed_exists: any().observed.seed_exists,
+            founding: Founding {
+                seed_exists: any().observed.founding.seed_exists,
+                restore: of_job.observed.founding.restore.clone(),
+                ..object.observed.founding.clone()
+            },
             recovery: any().observed.recovery.clone(),
-            restore: of_job.observed.restore.clone(),
+            changes: object.observed.changes.clone(),
+            replacement: object.observed.replacement.clone(),
             ..fresh.observed.clone()
         };
         // The operator asks only the pods that it knows.
         observed.reports.retain(|ordinal, _| observed.pods.contains_key(ordinal));
-        let mut circumstances = object.circumstances.clone();
-        let state = &mut circumstances.replacement;
-        state.inventory.of_set = of_set.circumstances.replacement.inventory.of_set;
-        state.inventory.volumes.clone_from(&of_claims.circumstances.replacement.inventory.volumes);
-        state.job.clone_from(&of_job.circumstances.replacement.job);
-        Seen { observed, circumstances, removable: fresh.removable.clone(), ..object.clone() }
+        let state = &mut observed.replacement;
+        state.inventory.of_set = of_set.observed.replacement.inventory.of_set;
+        state.inventory.volumes.clone_from(&of_claims.observed.replacement.inventory.volumes);
+        state.job.clone_from(&of_job.observed.replacement.job);
+        Seen { observed, removable: fresh.removable.clone(), ..object.clone() }
     }
 }

@@ -109,7 +109,7 @@ impl World {
             26 => self.requests.is_resized = true,
             27..30 => self.requests.is_paused = self.rng.u32(..4) == 0,
             // A tool puts back the annotation of an earlier copy.
-            30 => self.requests.separates = true,
+            30 => self.wanted.separates = true,
             _ => {}
         }
     }

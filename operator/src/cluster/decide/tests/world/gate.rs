@@ -2,7 +2,7 @@
 
 use super::{Seen, SimClaim, World};
 use crate::cluster::decide::bootstrap::is_new;
-use crate::cluster::decide::gate::{Cause, Gate, Withheld};
+use crate::cluster::observed::{Cause, Gate, Withheld};
 use crate::cluster::observed::{Id, Observed, Restore};
 
 impl World {

@@ -64,7 +64,7 @@ impl World {
         let votes = observed.voters().any(|voter| voter.ordinal == Some(*ordinal));
         let is_needed = votes && observed.has_quorum && observed.voters().count() <= 2;
         let is_avoidable = seen.wanted.replicas >= 3 && observed.copied_from.is_none();
-        let is_excused = seen.circumstances.must_roll_first;
+        let is_excused = seen.observed.changes.must_roll_first;
         assert!(!(is_needed && is_avoidable) || is_excused, "an avoidable outage: {self:#?}");
     }
 

@@ -282,12 +282,7 @@ impl World {
         };
         let claims: BTreeMap<_, _> = former.map(|((_, at), it)| (*at, claim(it))).collect();
         if !claims.is_empty() {
-            let old = plan(
-                &seen.wanted,
-                &Observed { claims, ..seen.observed.clone() },
-                &Default::default(),
-                self.now,
-            );
+            let old = plan(&seen.wanted, &Observed { claims, ..seen.observed.clone() }, self.now);
             let harms = matches!(old, Plan::Do(Step::DeleteClaim { .. } | Step::CreateSet { .. }));
             assert!(!harms, "release 0.2 would take {old:?}: {self:#?}");
         }

@@ -57,7 +57,7 @@ impl World {
                 self.recovery = None;
                 let is_needless = seen.observed.has_quorum || seen.observed.is_recovery_declined();
                 self.wanted.recover.take_if(|_| is_needless);
-                self.requests.separates &= !is_needless;
+                self.wanted.separates &= !is_needless;
             }
             Step::AddLearner { .. }
             | Step::Promote { .. }

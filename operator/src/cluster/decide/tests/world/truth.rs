@@ -45,7 +45,7 @@ impl World {
                 is_confirmed
             }
             Step::StartRecovery { cluster, .. } => {
-                seen.wanted.recover == Some(*cluster) || seen.requests.separates && self.is_copy()
+                seen.wanted.recover == Some(*cluster) || seen.wanted.separates && self.is_copy()
             }
             // The first cluster is the original.
             Step::SetPeerUrl { .. } => self.cluster_id != Some(self.members[0].cluster),

@@ -1,13 +1,13 @@
 //! The operator's observation of the world, and its decision.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::truth::tag;
 use super::{Data, Seen, SimClaim, SimMember, SimPod, World};
 use crate::cluster::decide::step::Plan;
-use crate::cluster::decide::{Choice, Circumstances, evidence, next_step};
+use crate::cluster::decide::{Choice, evidence, next_step};
 use crate::cluster::desired::DesiredMembers;
-use crate::cluster::observed::{Claim, Member, Observed, Ordinal, Pod, Report};
+use crate::cluster::observed::{Changes, Claim, Founding, Member, Observed, Ordinal, Pod, Report};
 use crate::cluster::replies::Replies;
 use crate::cluster::secure::progress::Progress;
 use crate::cluster::secure::settings::{Current, Switches};
@@ -32,18 +32,7 @@ impl World {
             problem: None,
             unmoved: None,
         };
-        next_step(&progress, &seen.circumstances, self.now)
-    }
-
-    fn circumstances(&self) -> Circumstances {
-        Circumstances {
-            is_set_outdated: self.set.is_some() && self.requests.is_resized,
-            is_separation_asked: self.requests.separates,
-            must_roll_first: self.frees_capacity(),
-            replacement: self.replacement(),
-            gate: self.gate(),
-            ..Circumstances::default()
-        }
+        next_step(&progress, self.now)
     }
 
     pub(crate) fn observe(&self) -> Seen {
@@ -76,10 +65,7 @@ impl World {
         let is_visible = self.set.is_some() || self.is_switching();
         let owned = self.pods.iter().filter(|_| is_visible);
         let mut observed = Observed {
-            restore: None,
             cluster_id: self.cluster_id,
-            is_name_taken: false,
-            seed_exists: self.seed_exists,
             recovery: self.recovery.clone(),
             set: self.set.clone(),
             pods: owned.map(|(at, one)| (*at, pod(one, at))).collect(),
@@ -88,19 +74,29 @@ impl World {
             has_quorum: self.has_quorum(),
             reports: self.reports(),
             copied_from: self.is_copy().then(|| "original".to_owned()),
-            disconnected: BTreeSet::new(),
+            changes: Changes {
+                is_set_outdated: self.set.is_some() && self.requests.is_resized,
+                must_roll_first: self.frees_capacity(),
+                ..Changes::default()
+            },
+            replacement: self.replacement(),
+            founding: Founding {
+                seed_exists: self.seed_exists,
+                gate: self.gate(),
+                ..Founding::default()
+            },
+            ..Observed::default()
         };
         let bootstrap = self.bootstrap();
         // The operator looks at the Job only before any restore under the same name.
         if self.inventory().running() == 0 {
-            observed.restore =
+            observed.founding.restore =
                 self.outdated_restore(&observed).or(bootstrap.restore(&observed, self.now));
         }
         let wanted =
             DesiredMembers { is_refused: self.is_refused(&observed), ..self.wanted.clone() };
         Seen {
             observed,
-            circumstances: self.circumstances(),
             bootstrap,
             wanted,
             requests: self.requests.clone(),
