@@ -7,6 +7,8 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
+use crate::api::v1alpha1::Image;
+
 /// The number at the end of the name of a member's pod or PVC.
 pub(crate) type Ordinal = u32;
 
@@ -103,6 +105,11 @@ pub(crate) type Version = (u32, u32);
 pub(crate) fn version(tag: &str) -> Option<Version> {
     let mut numbers = tag.strip_prefix('v').unwrap_or(tag).split(['.', '-', '+']);
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+}
+
+/// Returns whether an image may have what the release `first` has introduced. A tag without a version may have anything.
+pub(crate) fn may_be_at_least(image: &Image, first: Version) -> bool {
+    image.tag.as_deref().and_then(version).is_none_or(|release| release >= first)
 }
 
 /// Returns why a cluster cannot run the version of a tag.

@@ -27,8 +27,9 @@ use crate::api::v1alpha1::{
     Encryption, Image, PodSettings, QuorateBackupSchedule, QuorateCluster, ReplacedId, SecretEntry,
     Store, Target,
 };
+use crate::cluster::desired::FIRST_WITH_SIZING;
 use crate::pods;
-use crate::values::{Version, hash, version};
+use crate::values::{hash, may_be_at_least};
 
 /// Where a volume claim is mounted.
 const VOLUME: &str = "/backups";
@@ -303,13 +304,9 @@ fn staging(cluster: &QuorateCluster, store: Store, args: Vec<String>, snapshots:
 /// Returns the size up to which the operator replaces the PVC of a restore. A Job before release 0.9 ignores its limit, and
 /// reports no shortage, so its PVC never grows.
 pub(crate) fn largest_size(object: &QuorateCluster) -> &Quantity {
-    const FIRST_WITH_LIMIT: Version = (0, 9);
-    let release = object.image().tag.as_deref().and_then(version);
     let storage = &object.spec.storage;
-    let max_size = storage
-        .max_size
-        .as_ref()
-        .filter(|_| release.is_none_or(|release| release >= FIRST_WITH_LIMIT));
+    let max_size =
+        storage.max_size.as_ref().filter(|_| may_be_at_least(&object.image(), FIRST_WITH_SIZING));
     max_size.unwrap_or(&storage.size)
 }
 

@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::api::reasons;
 use crate::api::v1alpha1::{Image, PodAdditions, PodSettings, QuorateCluster, Scheduling};
-use crate::cluster::backend_quota::rule::{FORMER_DEFAULT_BYTES, quota_for_volume};
+use crate::cluster::backend_quota::rule::{FORMER_DEFAULT_BYTES, expected_quota_bytes};
 use crate::values::{bytes, refuse_version, version};
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
@@ -107,16 +107,8 @@ pub(super) fn snapshot_mib(cluster: &QuorateCluster) -> u64 {
 }
 
 /// Returns the most data that a snapshot of this cluster, or for it, should have.
-///
-/// A derived quota is that of the status, unless the volumes of the spec allow more. Restored data gets at least the former
-/// default.
 pub(super) fn quota_mib(cluster: &QuorateCluster) -> u64 {
-    if let Some(explicit) = &cluster.spec.config.quota_bytes {
-        return mib(explicit);
-    }
-    let reported = cluster.status.as_ref().and_then(|status| bytes(status.quota_bytes.as_ref()?));
-    let of_spec = bytes(&cluster.spec.storage.size).map(quota_for_volume);
-    reported.into_iter().chain(of_spec).fold(FORMER_DEFAULT_BYTES, u64::max).div_ceil(1 << 20)
+    expected_quota_bytes(cluster).div_ceil(1 << 20)
 }
 
 /// Returns the scratch space for the data of a former cluster, whose size is unknown.

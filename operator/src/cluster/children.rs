@@ -326,7 +326,7 @@ impl Children {
 
     /// Returns the largest PVC size that the spec has requested and a volume has provided. An autoresizer may have
     /// grown PVCs further, so the size in the StatefulSet's template caps the result.
-    pub(super) fn claims_bytes_max(&self, uid: &str) -> u64 {
+    pub(super) fn granted_bytes_max(&self, uid: &str) -> u64 {
         let is_own = |claim: &&PersistentVolumeClaim| {
             claim.labels().get(CLUSTER_UID_LABEL).is_none_or(|made_by| made_by == uid)
         };
@@ -549,7 +549,7 @@ mod tests {
                 claims: vec![used_claim(requested, capacity)],
                 ..Children::default()
             };
-            assert_eq!(Limits::of(&children, "").claims_bytes_max, 1 << 30);
+            assert_eq!(Limits::of(&children, "").granted_bytes_max, 1 << 30);
         }
     }
 }

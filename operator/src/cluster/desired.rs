@@ -14,7 +14,7 @@ use crate::api::keys::{
     CLIENT_CERT_LABEL, CLIENT_TLS_LABEL, CLUSTER_LABEL, PEER_PORT, PEER_TLS_LABEL,
 };
 use crate::api::v1alpha1::{Archive, ClusterSpec, ConfigSwitches, QuorateCluster, Storage};
-use crate::values::{Version, bytes, hash, quantity, version};
+use crate::values::{Version, bytes, hash, may_be_at_least, quantity};
 
 /// Name of the server's container. Service meshes add containers of their own.
 pub(crate) const CONTAINER: &str = "quorate";
@@ -22,7 +22,8 @@ pub(crate) const CONTAINER: &str = "quorate";
 pub(crate) const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 /// The end of the name of the ConfigMap with the quota.
 pub(crate) const BACKEND_QUOTA_SUFFIX: &str = "-backend-quota";
-const FIRST_THAT_READS_QUOTA_FILE: Version = (0, 9);
+/// The first release that reads its quota from a file, and whose restore Job reports a backup that does not fit.
+pub(crate) const FIRST_WITH_SIZING: Version = (0, 9);
 
 /// The desired state of a cluster, which validation derives from the spec and the annotations.
 #[derive(Clone, Debug)]
@@ -79,8 +80,7 @@ pub(crate) struct Sizes {
 
 /// Returns whether the next template mounts the file with the quota.
 pub(crate) fn may_read_quota_file(spec: &ClusterSpec) -> bool {
-    let release = spec.pods.image.tag.as_deref().and_then(version);
-    release.is_none_or(|release| release >= FIRST_THAT_READS_QUOTA_FILE)
+    may_be_at_least(&spec.pods.image, FIRST_WITH_SIZING)
 }
 
 /// The part of the spec that decides about steps.

@@ -1,5 +1,8 @@
 //! The manual's rule for the quota that a volume allows, and its inverse. See `docs/capacity.md#disk`.
 
+use crate::api::v1alpha1::QuorateCluster;
+use crate::values::bytes;
+
 /// A volume must hold two state stores of up to twice the quota each, the WAL and a reserve.
 pub(crate) const QUOTAS_PER_VOLUME: u64 = 5;
 
@@ -27,6 +30,19 @@ pub(crate) fn volume_for_quota(quota_bytes: u64) -> u64 {
     let steps = quota_bytes.div_ceil(STEP_BYTES);
     let needed = steps.saturating_mul(STEP_BYTES * QUOTAS_PER_VOLUME);
     if quota_bytes <= FORMER_DEFAULT_BYTES { needed.min(USUAL_VOLUME_BYTES) } else { needed }
+}
+
+/// Returns the quota that a cluster has or is about to get, for a caller that has not read the PVCs.
+///
+/// A derived quota is that of the status, unless the volumes of the spec allow more. Restored data gets at least the former
+/// default.
+pub(crate) fn expected_quota_bytes(cluster: &QuorateCluster) -> u64 {
+    if let Some(explicit) = &cluster.spec.config.quota_bytes {
+        return bytes(explicit).unwrap_or(0);
+    }
+    let reported = cluster.status.as_ref().and_then(|status| bytes(status.quota_bytes.as_ref()?));
+    let of_spec = bytes(&cluster.spec.storage.size).map(quota_for_volume);
+    reported.into_iter().chain(of_spec).fold(FORMER_DEFAULT_BYTES, u64::max)
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ use crate::api::keys::{
     PEER_PORT, SERVING_LABEL, TEMPLATE_LABEL,
 };
 use crate::pods;
-use crate::values::{Version, version};
+use crate::values::{Version, may_be_at_least};
 
 pub(crate) const DATA: &str = "/var/lib/quorate";
 /// The server looks here for permission to form or recover a cluster.
@@ -267,15 +267,15 @@ fn start_volume(cluster: &Cluster) -> Volume {
     });
     let mut sources = Vec::from(sources);
     // The hash of the template does not cover this source. So a running cluster gets it with its next roll.
-    let release = cluster.spec.pods.image.tag.as_deref().and_then(version);
-    if release.is_none_or(|release| release >= FIRST_WITH_QUOTAS) {
+    let image = &cluster.spec.pods.image;
+    if may_be_at_least(image, FIRST_WITH_QUOTAS) {
         sources.push(one_file(quotas_name(&cluster.name), QUOTA_FILE));
     }
     // The hash does not cover the other sources either.
     if may_read_quota_file(&cluster.spec) {
         sources.push(one_file(cluster.backend_quota_name(), BACKEND_QUOTA_FILE));
     }
-    if release.is_none_or(|release| release >= FIRST_THAT_MOVES_CLIENTS) {
+    if may_be_at_least(image, FIRST_THAT_MOVES_CLIENTS) {
         let annotation = ObjectFieldSelector {
             api_version: Some("v1".to_owned()),
             field_path: format!("metadata.annotations['{MOVE_CLIENTS}']"),

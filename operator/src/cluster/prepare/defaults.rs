@@ -46,7 +46,8 @@ pub(crate) async fn keep(
     children: &mut Children,
     has_fixed_user: bool,
 ) -> kube::Result<QuorateCluster> {
-    let (name, namespace) = (object.name_any(), object.namespace().unwrap_or_default());
+    let name = object.name_any();
+    let namespace = object.namespace().unwrap_or_default();
     let params = PatchParams { field_manager: Some(MANAGER.to_owned()), ..PatchParams::default() };
     let mut missing = missing_records(&object, children, &context.member_image, has_fixed_user);
     // The request counts as seen only after the cluster has it. After a crash in between, the same value changes nothing.
@@ -269,7 +270,8 @@ mod tests {
 
     #[test]
     fn replaced_old_cluster_keeps_its_settings() {
-        let (mut before, mut replaced) = (object(), object());
+        let mut before = object();
+        let mut replaced = object();
         before.spec.pods.image = Image { pull_secrets: Vec::new(), ..own_image() };
         let set = manifests::stateful_set(&validate(&before, Limits::default()), 3, 0);
         replaced.metadata.annotations =
@@ -359,8 +361,9 @@ mod tests {
         };
         let set_to = |is_on: bool| json!({"config": {"compress": is_on}});
         let backup = json!({"bootstrap": {"fromBackup": {"backupRef": {"name": "saved"}}}});
-        let (old, new, off) =
-            (of_release_0_7(json!({})), created(json!({})), created(set_to(false)));
+        let old = of_release_0_7(json!({}));
+        let new = created(json!({}));
+        let off = created(set_to(false));
         assert!(compresses(&new) && compresses(&of_release_0_7(set_to(true))));
         assert!(compresses(&created(backup)) && !compresses(&old) && !compresses(&off));
         assert_eq!(variable(&off), ["true"], "the other switch stays");
@@ -384,7 +387,8 @@ mod tests {
             (of_release_0_7(own("true")), Some("true")),
             (created(own("false")), Some("false")),
         ] {
-            let (cluster, target) = (validate(&object, Limits::default()), Target::default());
+            let cluster = validate(&object, Limits::default());
+            let target = Target::default();
             let mut job =
                 manifests::jobs::restoring(&cluster, &object, Store::plain(&target), "saved.db");
             let container = &pod_of(job.spec.as_mut().unwrap()).containers[0];
@@ -398,7 +402,8 @@ mod tests {
     #[test]
     fn only_a_changed_switch_restarts_members() {
         let set_to = |is_on: bool| json!({"config": {"compactWhenFull": is_on}});
-        let (old, new) = (of_release_0_7(json!({})), created(json!({})));
+        let old = of_release_0_7(json!({}));
+        let new = created(json!({}));
         assert!(variable(&old).is_empty());
         assert_eq!(template_hash(&new), template_hash(&old), "a rollback would restart members");
 

@@ -31,10 +31,10 @@ const HEARTBEATS_PER_ELECTION_MIN: u32 = 5;
 /// The facts about a running cluster that limit its spec.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Limits {
-    /// The size of the largest PVC.
-    pub(crate) claims_bytes_max: u64,
+    /// The largest size that the spec has requested and a volume has provided.
+    pub(crate) granted_bytes_max: u64,
     /// The size that all bound PVCs have, even if an autoresizer has requested it.
-    pub(crate) claims_bytes_min: u64,
+    pub(crate) common_bytes: u64,
     /// The lowest version that the members last ran, which is the version of the cluster.
     pub(crate) version: Option<Version>,
     pub(crate) quota: QuotaFacts,
@@ -49,8 +49,8 @@ impl Limits {
         let formers =
             children.claims.iter().filter_map(|claim| claim.annotations().get(ADOPTED_FROM));
         Self {
-            claims_bytes_max: children.claims_bytes_max(uid),
-            claims_bytes_min: children.claims.iter().filter_map(granted_bytes).min().unwrap_or(0),
+            granted_bytes_max: children.granted_bytes_max(uid),
+            common_bytes: children.claims.iter().filter_map(granted_bytes).min().unwrap_or(0),
             version: evidence::cluster_version(children.observed_claims(uid).values()),
             quota: QuotaFacts::of(children, uid),
             adopted_from: formers.cloned().collect(),
@@ -62,7 +62,7 @@ impl Limits {
 pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
     let spec = &object.spec;
     let mut validation_errors = Vec::new();
-    let sizes = sizing::choose(object, limits.claims_bytes_min, limits.claims_bytes_max)
+    let sizes = sizing::choose(object, limits.common_bytes, limits.granted_bytes_max)
         .inspect_err(|error| validation_errors.push(error.clone()))
         .unwrap_or_default();
     let tag = spec.pods.image.tag.as_deref().unwrap_or_default();
@@ -249,7 +249,7 @@ mod tests {
 
     fn validation_errors(change: impl FnOnce(&mut ClusterSpec)) -> String {
         let limits =
-            Limits { claims_bytes_max: 1 << 30, version: Some((1, 2)), ..Limits::default() };
+            Limits { granted_bytes_max: 1 << 30, version: Some((1, 2)), ..Limits::default() };
         validate(&object(change), limits).validation_errors.join("; ")
     }
 

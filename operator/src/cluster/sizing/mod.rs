@@ -36,22 +36,24 @@ use crate::values::{bytes, quantity};
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// Returns the sizes that follow from the spec, the existing PVCs, and the records in the status. The two
-/// parameters in bytes are the fields of the same names in `validate::Limits`.
+/// Returns the sizes that follow from the spec, the existing PVCs, and the records in the status.
+///
+/// `common_bytes` is the size that all bound PVCs have, even if an autoresizer has requested it. `granted_bytes_max` is the largest size
+/// that the spec has requested and a volume has provided. Either may be the larger one.
 ///
 /// # Errors
 /// The validation error of `storage.size` or `storage.maxSize`.
 pub(crate) fn choose(
     object: &QuorateCluster,
-    claims_bytes_min: u64,
-    claims_bytes_max: u64,
+    common_bytes: u64,
+    granted_bytes_max: u64,
 ) -> Result<Sizes, String> {
-    let (min_bytes, max_bytes) = bounds(&object.spec.storage, claims_bytes_max)?;
+    let (min_bytes, max_bytes) = bounds(&object.spec.storage, granted_bytes_max)?;
     let recorded = object.status.as_ref().and_then(|status| status.storage.as_ref());
     let grown_bytes = recorded.and_then(|record| bytes(record.grown_to.as_ref()?));
     let backup_bytes = recorded.and_then(|record| bytes(record.restore_size.as_ref()?));
     // An autoresizer may have grown all PVCs, and the quota with them. A new member then needs their size too.
-    let reached_bytes = claims_bytes_max.max(claims_bytes_min);
+    let reached_bytes = granted_bytes_max.max(common_bytes);
     let storage_bytes = reached_bytes.max(grown_bytes.unwrap_or(0)).clamp(min_bytes, max_bytes);
     Ok(Sizes {
         storage_bytes,
