@@ -13,6 +13,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use http::Uri;
+use ipnet::IpNet;
 use kube::Config;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 
@@ -55,7 +56,7 @@ fn restart_with_plain_list() -> std::io::Error {
     let list = no_proxy();
     let is_plain = |entry: &&str| {
         entry.parse::<IpAddr>().is_ok()
-            || network(entry).is_some()
+            || entry.parse::<IpNet>().is_ok()
             || entry.parse::<Uri>().is_ok_and(|uri| uri.host().is_some())
     };
     let plain = list.split(',').map(str::trim).filter(is_plain).collect::<Vec<_>>().join(",");
@@ -96,13 +97,8 @@ fn is_exempt(server: &Uri, no_proxy: &str) -> bool {
 /// Returns whether an entry of `NO_PROXY` covers a host. An entry without a leading dot also covers its subdomains.
 fn covers(entry: &str, host: &str, port: u16) -> bool {
     let address = host.parse::<IpAddr>().ok();
-    if let Some((start, length)) = network(entry) {
-        let differing = match (start, address) {
-            (IpAddr::V4(a), Some(IpAddr::V4(b))) => u128::from(a.to_bits() ^ b.to_bits()) << 96,
-            (IpAddr::V6(a), Some(IpAddr::V6(b))) => a.to_bits() ^ b.to_bits(),
-            _ => return false,
-        };
-        return differing.leading_zeros() >= length;
+    if let Ok(network) = entry.parse::<IpNet>() {
+        return address.is_some_and(|address| network.contains(&address));
     }
     // Another port stays in the name, which then matches nothing. The last group of an IPv6 address is no port.
     let has_port = entry.parse::<IpAddr>().is_err();
@@ -115,13 +111,6 @@ fn covers(entry: &str, host: &str, port: u16) -> bool {
         (None, domain) if domain.starts_with('.') => host.ends_with(domain),
         (None, domain) => host == domain || host.ends_with(&format!(".{domain}")),
     }
-}
-
-/// Reads a network like `10.0.0.0/8`.
-fn network(entry: &str) -> Option<(IpAddr, u32)> {
-    let (start, length) = entry.split_once('/')?;
-    let (start, length) = (start.parse::<IpAddr>().ok()?, length.parse().ok()?);
-    (length <= if start.is_ipv4() { 32 } else { 128 }).then_some((start, length))
 }
 
 #[cfg(test)]
@@ -144,6 +133,7 @@ mod tests {
             ("https://10.96.0.1:6443", "10.96.0.1:443", false),
             ("https://10.96.0.1", "10.96.0.0/12", true),
             ("https://10.96.0.1", "10.96.0.1/32", true),
+            ("https://10.96.0.1", "10.99.3.4/12", true),
             ("https://10.96.0.1", "10.0.0.0/12,10.96.0.0/33,0.1,::/0", false),
             ("https://[fd00::1]:6443", "fd00::/8", true),
             ("https://[fd00::443]", "fd00::443", true),

@@ -151,8 +151,7 @@ pub(crate) fn is_object_name(name: &str) -> bool {
 
 /// Returns ten hexadecimal digits. Existing objects carry such hashes, so the function never changes.
 pub(crate) fn hash(value: &Value) -> String {
-    let hash = Sha256::digest(value.to_string());
-    hash.iter().take(5).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&Sha256::digest(value.to_string())[..5])
 }
 
 #[cfg(test)]

@@ -5,6 +5,8 @@
 //!
 //! A first pass therefore replaces each unquoted word by its value in JSON, which has only one meaning.
 
+use std::borrow::Cow;
+
 use serde_json::{Number, Value};
 use serde_saphyr::DuplicateKeyPolicy;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
@@ -21,19 +23,30 @@ impl From<serde_saphyr::Error> for InvalidYaml {
 }
 
 /// Reads a text with one document. A repeated key is an error.
-pub(crate) fn document(text: &str) -> Result<Value, InvalidYaml> {
-    Ok(serde_saphyr::from_str(&with_json_scalars(text))?)
+pub(crate) fn document(bytes: impl AsRef<[u8]>) -> Result<Value, InvalidYaml> {
+    Ok(serde_saphyr::from_str(&with_json_scalars(&decode(bytes.as_ref())?))?)
 }
 
 /// Reads all documents of a text. Charts often repeat a label, so the last value of a key counts.
-pub(crate) fn documents(text: &str) -> Result<Vec<Value>, InvalidYaml> {
+pub(crate) fn documents(bytes: impl AsRef<[u8]>) -> Result<Vec<Value>, InvalidYaml> {
     let options = serde_saphyr::options! { duplicate_keys: DuplicateKeyPolicy::LastWins };
-    Ok(serde_saphyr::from_multiple_with_options(&with_json_scalars(text), options)?)
+    Ok(serde_saphyr::from_multiple_with_options(
+        &with_json_scalars(&decode(bytes.as_ref())?),
+        options,
+    )?)
+}
+
+/// Decodes UTF-8, or the UTF-16 with a byte order mark that Windows PowerShell writes.
+fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, InvalidYaml> {
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    if has_errors {
+        return Err(InvalidYaml("the text has invalid bytes; save it as UTF-8".to_owned()));
+    }
+    Ok(text)
 }
 
 /// Keeps all line numbers. A text with a syntax error stays as it is, so that the second pass reports the right column.
 fn with_json_scalars(text: &str) -> String {
-    let text = text.trim_start_matches('\u{feff}');
     let mut rewritten = String::new();
     let mut copied_bytes = 0;
     for event in Parser::new_from_str(text) {
@@ -142,6 +155,17 @@ mod tests {
             "block": "010\n",
         });
         assert_eq!(documents(text).unwrap(), [first, json!({"c": 8})]);
+    }
+
+    #[test]
+    fn byte_order_mark_chooses_the_encoding() {
+        let text = "\u{feff}é: 010\r\n";
+        let utf_16 =
+            |order: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(order));
+        for bytes in [text.into(), utf_16(u16::to_le_bytes), utf_16(u16::to_be_bytes)] {
+            assert_eq!(document(bytes).unwrap(), json!({"é": 8}));
+        }
+        assert!(document(b"a: \xe9").unwrap_err().to_string().ends_with("save it as UTF-8"));
     }
 
     #[test]

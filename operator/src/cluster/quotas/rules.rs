@@ -120,7 +120,7 @@ pub(crate) fn file(entries: &[Entry]) -> String {
 
 /// Returns the version that a member reports for this file.
 pub(crate) fn file_version(file: &str) -> String {
-    Sha256::digest(file).iter().take(6).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&Sha256::digest(file)[..6])
 }
 
 /// Returns the status of an object that no member is asked about.

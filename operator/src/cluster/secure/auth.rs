@@ -57,7 +57,7 @@ impl Password {
 pub(crate) fn unknown_password() -> Result<String, Status> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes).map_err(|error| Status::internal(error.to_string()))?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(bytes))
 }
 
 /// Returns whether an RPC may succeed when it is repeated, as after an election.

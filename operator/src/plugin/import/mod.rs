@@ -84,8 +84,8 @@ impl Record {
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let name = &options.cluster.name;
     let manifest = match &options.filename {
-        Some(path) => match std::fs::read_to_string(path) {
-            Ok(text) => spec::parse_manifest(&text, name)?,
+        Some(path) => match std::fs::read(path) {
+            Ok(bytes) => spec::parse_manifest(bytes, name)?,
             Err(error) => return fail(format!("cannot read {}: {error}", path.display())),
         },
         None => json!({}),

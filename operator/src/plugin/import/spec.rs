@@ -16,8 +16,8 @@ const GIB: u64 = 1 << 30;
 pub(crate) const SIZE_DEFAULT: &str = "8Gi";
 
 /// Returns the spec of a manifest's only object, with its labels and annotations.
-pub(super) fn parse_manifest(text: &str, name: &str) -> Result<Value> {
-    let manifest = yaml::document(text)
+pub(super) fn parse_manifest(bytes: impl AsRef<[u8]>, name: &str) -> Result<Value> {
+    let manifest = yaml::document(bytes)
         .or_else(|error| fail(format!("--filename needs one QuorateCluster: {error}")))?;
     let is_map =
         |pointer: &&str| manifest.at(pointer).is_object() || manifest.at(pointer).is_null();
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn unsuitable_manifest_is_refused() {
         let parsed =
-            |rest: &str| parse_manifest(&format!("\u{feff}kind: QuorateCluster\r\n{rest}"), "demo");
+            |rest: &str| parse_manifest(format!("\u{feff}kind: QuorateCluster\r\n{rest}"), "demo");
         assert!(parsed("spec: {replicas: 1}").is_ok());
         assert!(parsed("spec: {bootstrap: {fromNewest: {}}}").is_ok(), "the chart sets it unasked");
         for rest in [

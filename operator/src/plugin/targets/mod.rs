@@ -7,7 +7,7 @@ mod flags;
 mod job;
 mod objects;
 
-use std::io;
+use std::io::{self, Read as _};
 
 use quorate_proto::targets::{ListedBackup, Listing, Newest};
 use serde_json::{Value, json};
@@ -116,12 +116,12 @@ impl<'a> Search<'a> {
 
 fn read_file(kubectl: &Kubectl, flags: &TargetFlags, name: Option<&str>) -> Result<Objects> {
     let Some(path) = &flags.filename else { return Ok(Objects::default()) };
-    let text = match path.as_os_str() == "-" {
-        true => io::read_to_string(io::stdin()),
-        false => std::fs::read_to_string(path),
+    let bytes = match path.as_os_str() == "-" {
+        true => io::stdin().lock().bytes().collect(),
+        false => std::fs::read(path),
     };
-    let text = text.or_else(|error| fail(format!("cannot read {}: {error}", path.display())))?;
-    let objects = Objects::parse(&text, name)?;
+    let bytes = bytes.or_else(|error| fail(format!("cannot read {}: {error}", path.display())))?;
+    let objects = Objects::parse(bytes, name)?;
     if objects.clusters.is_empty() && objects.targets(name).is_empty() {
         return fail(format!("{} has neither the cluster nor its schedule", path.display()));
     }

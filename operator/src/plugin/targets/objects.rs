@@ -62,8 +62,8 @@ impl KnownTarget {
 
 impl Objects {
     /// Reads YAML documents or a `List`, and skips all other kinds. A cluster without a name gets `name`.
-    pub(crate) fn parse(text: &str, name: Option<&str>) -> Result<Self> {
-        let documents = yaml::documents(text)
+    pub(crate) fn parse(bytes: impl AsRef<[u8]>, name: Option<&str>) -> Result<Self> {
+        let documents = yaml::documents(bytes)
             .or_else(|error| fail(format!("--filename is no YAML: {error}")))?;
         let manifests = documents.iter().flat_map(|it| it.items("/items").iter().chain([it]));
         let mut objects = Self::default();
