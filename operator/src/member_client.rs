@@ -28,6 +28,7 @@ use crate::api::keys::CLIENT_PORT;
 use crate::cluster::observed::{Id, Observed, Ordinal};
 use crate::cluster::replies::{DiskRating, Refusal};
 use crate::telemetry::traced;
+use crate::values::{OLDEST_SUPPORTED, Version, version};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A change of the member list waits for a sync of each disk.
@@ -203,6 +204,15 @@ impl MemberClient {
         Some(self.page("/metrics").await?.lines().filter_map(inactive_peer).collect())
     }
 
+    /// Returns the release of the member that has sent this reply, where [`OLDEST_SUPPORTED`] also stands for later ones.
+    /// Only the metrics have the release of an older member. The result is `None` if they cannot be read.
+    pub(crate) async fn release(self, reply: &MemberReply) -> Option<Version> {
+        if reply.reads_quota_file || reply.is_compressed {
+            return Some(OLDEST_SUPPORTED);
+        }
+        Some(self.page("/metrics").await?.lines().find_map(built_release)?.min(OLDEST_SUPPORTED))
+    }
+
     /// Returns the rating of a slow disk. A member of release 0.2 has none, nor has a member that does not respond.
     pub(crate) async fn slow_disk(self) -> Option<DiskRating> {
         match self.page("/diskz").await?.trim_end() {
@@ -230,4 +240,21 @@ fn inactive_peer(line: &str) -> Option<(Id, Id)> {
     let labels = line.strip_prefix("etcd_network_active_peers{Local=\"")?.strip_suffix("\"} 0")?;
     let (local, remote) = labels.split_once("\",Remote=\"")?;
     Some((local.parse().ok()?, remote.parse().ok()?))
+}
+
+/// Parses a line like `quorate_build_info{version="0.7.0"} 1`, which every release has.
+fn built_release(line: &str) -> Option<Version> {
+    version(line.strip_prefix("quorate_build_info{version=\"")?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn release_comes_from_the_build_info() {
+        let page = "# TYPE quorate_build_info gauge\netcd_server_version{server_version=\"3.6.0\"} 1\n\
+                    quorate_build_info{version=\"0.7.1\"} 1\n";
+        assert_eq!(Vec::from_iter(page.lines().filter_map(built_release)), [(0, 7)]);
+    }
 }

@@ -101,6 +101,26 @@ pub(crate) fn duration(text: &str) -> Option<Duration> {
 /// Major and minor version.
 pub(crate) type Version = (u32, u32);
 
+/// The oldest release that the operator supports in members and Jobs. `cluster::decide::release` protects older ones.
+pub(crate) const OLDEST_SUPPORTED: Version = (0, 8);
+
+/// Returns the release that a tag claims. [`OLDEST_SUPPORTED`] also stands for later releases, and for a tag without one.
+pub(crate) fn named_release(tag: &str) -> Version {
+    version(tag).map_or(OLDEST_SUPPORTED, |named| named.min(OLDEST_SUPPORTED))
+}
+
+/// Says that a tag has an unsupported release.
+pub(crate) fn too_old(tag: &str) -> String {
+    let (major, minor) = OLDEST_SUPPORTED;
+    format!("the image with the tag {tag} is older than release {major}.{minor}")
+}
+
+/// Returns whether `to` is later than the version that follows `from`.
+pub(crate) fn skips(from: Version, to: Version) -> bool {
+    let (major, minor) = from;
+    to > (major, minor.saturating_add(1)) && to != (major.saturating_add(1), 0)
+}
+
 /// Reads a tag like `1.2.3` or `v1.2`. Other tags name no version.
 pub(crate) fn version(tag: &str) -> Option<Version> {
     let mut numbers = tag.strip_prefix('v').unwrap_or(tag).split(['.', '-', '+']);
@@ -125,10 +145,10 @@ pub(crate) fn refuse_version(tag: &str, cluster: Version) -> Option<String> {
         ));
     }
     let next = minor.saturating_add(1);
-    let is_next = wanted == (major, next) || wanted == (major.saturating_add(1), 0);
-    (wanted != cluster && !is_next).then(|| {
+    skips(cluster, wanted).then(|| {
         format!(
-            "image.tag {tag} skips a version, because the cluster has {major}.{minor}; update to {major}.{next} first"
+            "image.tag {tag} skips a version, because the cluster has {major}.{minor}; update to {major}.{next} first, \
+             or set `hibernated: true` until all pods are gone, because a stopped cluster may skip versions"
         )
     })
 }

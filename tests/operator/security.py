@@ -450,10 +450,11 @@ class SecurityScenarios:
             undo.enter_context(self.writes("old"))
             changes_operator("old", self.install)
             check("set tls.mode" in conditions("old")["Secure"]["message"], "the status lacks the next step")
-            for replicas in (4, 3):
-                patch("old", {"replicas": replicas})
-                ready("old")
-            self.replace_first("old")
+            check("hibernated" in conditions("old")["OldRelease"]["message"], "the status lacks the way up")
+            patch("old", {"replicas": 2})
+            check("does not remove member 2" in reported("old", "OldRelease"), "an old cluster shrinks")
+            patch("old", {"replicas": 3})
+            ready("old")
             self.save("old")
             for name, image in {"on-old": old_image, "on-new": {}}.items():
                 values = {"replicas": 1, "storage": {"size": "100Mi", "onDelete": "Delete"}, "image": image}

@@ -4412,7 +4412,7 @@ spec:
                 type: string
               conditions:
                 default: []
-                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`, `OutOfMemory`, `SlowDisk`, `SmallStorage`, `Stalled`, `StorageLimited` and `TemplateEdited` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`. A new cluster is `Withheld` while its backups may have newer data."
+                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`, `OutOfMemory`, `SlowDisk`, `SmallStorage`, `Stalled`, `StorageLimited` and `TemplateEdited` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`. A new cluster is `Withheld` while its backups may have newer data. `OldRelease` is true while the members or the backup Jobs have an image before 0.8."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

@@ -18,7 +18,10 @@ pub(crate) const HIBERNATED: &str = "Hibernated";
 pub(crate) const MEMBER_EXITED: &str = "MemberExited";
 pub(crate) const MEMBER_UNREACHABLE: &str = "MemberUnreachable";
 pub(crate) const NAME_TAKEN: &str = "NameTaken";
+/// This is also the type of the condition.
+pub(crate) const OLD_RELEASE: &str = "OldRelease";
 pub(crate) const OUT_OF_SPACE: &str = "OutOfSpace";
+pub(crate) const OWN_NUMBERS: &str = "OwnNumbers";
 pub(crate) const PEER_URL_CHANGED: &str = "PeerUrlChanged";
 pub(crate) const PROTECTING_QUORUM: &str = "ProtectingQuorum";
 pub(crate) const QUORUM_LOST: &str = "QuorumLost";

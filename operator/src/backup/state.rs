@@ -6,9 +6,11 @@ use quorate_proto::jobs::KEY_VARIABLE;
 
 use super::settings::{self, knows_keys};
 use crate::api::keys::{ARCHIVE, DELETE, IMAGE, ORIGIN};
+use crate::api::reasons;
 use crate::api::v1alpha1::{BackupStatus, Encryption, QuorateBackup, QuorateCluster, Snapshot};
 use crate::owners::{belongs_to, is_left_by};
 use crate::pods::pod_error;
+use crate::values::{OLDEST_SUPPORTED, named_release, too_old};
 
 /// The clocks of the operator and the API servers differ by less.
 pub(super) const SKEW: SignedDuration = SignedDuration::from_secs(60);
@@ -161,6 +163,28 @@ pub(super) fn key_obstacle(cluster: &QuorateCluster, key: Option<&Encryption>) -
              encryption.secretRef"
         )),
         _ => None,
+    }
+}
+
+/// Returns why no Job may delete a backup of this cluster. An old image may delete history that another backup needs.
+///
+/// Only the cluster's reconcile knows the release behind a tag. Until it has seen the present spec, an old tag counts too.
+pub(super) fn deletion_obstacle(cluster: &QuorateCluster) -> Option<String> {
+    let name = cluster.name_any();
+    let mut conditions = cluster.status.iter().flat_map(|status| &status.conditions);
+    match conditions.find(|found| found.type_ == reasons::OLD_RELEASE) {
+        Some(found) if found.status == "True" => {
+            Some(format!("in the cluster {name}, {}", found.message))
+        }
+        Some(found) if found.observed_generation == cluster.metadata.generation => None,
+        _ => {
+            let tag =
+                settings::image(cluster).tag.filter(|tag| named_release(tag) < OLDEST_SUPPORTED)?;
+            Some(format!(
+                "{}; raise the tag in image or jobs.image of the cluster {name}",
+                too_old(&tag)
+            ))
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use kube::api::ObjectMeta;
 use quorate_proto::member_exit::OWN_WRITES_PHRASE;
 
 use super::apply::edits::rules::Edits;
-use super::decide::evidence;
+use super::decide::evidence::{self, Running};
 use super::decide::rollback::Mark;
 use super::desired::{CONTAINER, Ports};
 use super::inventory::{Generation, Inventory, Role, Volume};
@@ -23,13 +23,14 @@ use super::observed::{
     Changes, Claim, Founding, Observed, Ordinal, Pod, Recovery, Set, UnboundClaims,
 };
 use crate::api::keys::{
-    CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, NAMESPACE_ANNOTATION, RESTORE,
-    ROLLED_BACK_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION, TEMPLATE_LABEL,
+    CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, NAMESPACE_ANNOTATION,
+    RELEASE_ANNOTATION, RESTORE, ROLLED_BACK_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION,
+    TEMPLATE_LABEL,
 };
 use crate::api::v1alpha1::QuorateCluster;
 use crate::owners::{belongs_to, is_left_by};
 use crate::pods;
-use crate::values::{bytes, tag_of};
+use crate::values::{Version, bytes, named_release, tag_of, version};
 
 /// The Kubernetes objects of a cluster.
 #[derive(Debug, Default)]
@@ -53,6 +54,8 @@ pub(crate) struct Children {
     pub(crate) obstacle: Option<String>,
     /// The edits of the StatefulSet's pod template by others.
     pub(crate) edits: Edits,
+    /// The versions that may run on the PVCs now.
+    pub(crate) running: Running,
 }
 
 /// A lost node. The operator records the loss on the PVC, which outlives the Node, the pod and the operator process.
@@ -163,7 +166,35 @@ impl Children {
     /// Drops the objects that have the cluster's name or label, but do not belong to this cluster object.
     pub(crate) fn keep_own(&mut self, object: &QuorateCluster) {
         self.take_inventory(object);
+        self.running = self.find_running(&object.name_any());
         self.forget_foreign(&object.name_any(), &object.uid().unwrap_or_default());
+    }
+
+    /// A pod that has lost its owner still runs a member, so this counts all objects that have the cluster's name.
+    fn find_running(&self, name: &str) -> Running {
+        let pods = self.pods.iter().filter(|pod| is_pod_of(name, &pod.name_any()));
+        let mut tags = Vec::from_iter(pods.map(|pod| tag(pod.spec.as_ref(), CONTAINER)));
+        if self.set.as_ref().is_some_and(|set| set.spec.replicas != Some(0)) {
+            tags.extend(self.template_tags());
+        }
+        Running::of(tags)
+    }
+
+    /// Returns the image tags of the StatefulSet's present template, and of the one that worked.
+    pub(crate) fn template_tags(&self) -> Vec<Option<String>> {
+        let Some(set) = &self.set else { return Vec::new() };
+        let settled = settled_template(set);
+        let templates = settled.iter().chain([&set.spec.template]);
+        templates.map(|template| tag(template.spec.as_ref(), CONTAINER)).collect()
+    }
+
+    /// Returns the release behind each tag that a PVC notes as misleading. See [`release_note`].
+    pub(crate) fn noted_releases(&self) -> BTreeMap<String, Version> {
+        let noted = self.claims.iter().filter_map(|claim| {
+            let (release, tag) = claim.annotations().get(RELEASE_ANNOTATION)?.split_once(' ')?;
+            Some((tag.to_owned(), version(release)?))
+        });
+        noted.collect()
     }
 
     /// Returns the part of an observation that needs no response from a member.
@@ -399,6 +430,12 @@ impl Children {
     }
 }
 
+/// Returns the value of [`RELEASE_ANNOTATION`] for a member that has responded. A tag that tells the truth needs no note.
+pub(crate) fn release_note(release: Version, tag: &str) -> Option<String> {
+    let (major, minor) = release;
+    (release != named_release(tag)).then(|| format!("{major}.{minor} {tag}"))
+}
+
 /// Returns the tag of a container's image.
 pub(crate) fn tag(pod: Option<&PodSpec>, container: &str) -> Option<String> {
     tag_of(pod?.containers.iter().find(|one| one.name == container)?.image.as_ref()?)
@@ -532,6 +569,56 @@ mod tests {
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
         children.pods[0].status = serde_json::from_value(ready).unwrap();
         assert_eq!(Limits::of(&children, "").version, Some((0, 2)));
+    }
+
+    #[test]
+    fn version_may_be_skipped_only_while_no_older_pod_can_run() {
+        let with_tag = |tag: &str| {
+            let mut object = object();
+            object.spec.pods.image.tag = Some(tag.to_owned());
+            object
+        };
+        // The PVC has run 0.1. A row has the tag of an ownerless pod, and the tag and the size of the StatefulSet.
+        for (pod, set, is_allowed) in [
+            (None, None, true),
+            (None, Some(("0.1.0", 0)), true),
+            (None, Some(("0.1.0", 1)), false),
+            (Some("0.1.0"), None, false),
+            (Some("0.1.0"), Some(("0.1.0", 0)), false),
+            (Some("latest"), Some(("0.9.0", 1)), false),
+            (Some("0.9.0"), Some(("0.9.0", 1)), true),
+        ] {
+            let mut children =
+                Children { claims: vec![used_claim("1", "1")], ..Children::default() };
+            children.pods.extend(pod.map(|tag| {
+                let spec =
+                    json!({"containers": [{"name": "quorate", "image": format!("quorate:{tag}")}]});
+                serde_json::from_value::<KubePod>(
+                    json!({"metadata": {"name": "demo-0"}, "spec": spec}),
+                )
+                .unwrap()
+            }));
+            children.set = set.map(|(tag, replicas)| {
+                let cluster = validate(&with_tag(tag), Limits::default());
+                serde_json::from_value(stateful_set(&cluster, replicas, 0)).unwrap()
+            });
+            children.running = children.find_running("demo");
+            let is_refused =
+                |tag| validate(&with_tag(tag), Limits::of(&children, "")).desired.is_refused;
+            assert_eq!(is_refused("0.9.0"), !is_allowed, "{pod:?} {set:?}");
+            assert!(is_refused("0.0.1"), "{pod:?} {set:?}");
+        }
+    }
+
+    #[test]
+    fn noted_release_limits_versions_if_the_tag_names_none() {
+        let mut claim = used_claim("1", "1");
+        let note = release_note((0, 5), "latest").unwrap();
+        claim.annotations_mut().insert(TAG_ANNOTATION.to_owned(), "latest".to_owned());
+        claim.annotations_mut().insert(RELEASE_ANNOTATION.to_owned(), note);
+        let children = Children { claims: vec![claim], ..Children::default() };
+        assert_eq!(Limits::of(&children, "").version, Some((0, 5)));
+        assert_eq!([release_note((0, 8), "latest"), release_note((0, 8), "0.9.0")], [None, None]);
     }
 
     #[test]

@@ -130,6 +130,7 @@ async fn run_phases(
     observe::port_gates(client, &subject, security.switches, &members, &mut seen).await?;
     subject.cluster = security.choose_ports(context, &subject, &seen);
     let subject = &subject;
+    observe::releases::add(subject, &context.member_image, &mut seen);
     observe::connections_and_disks(subject, security.switches, &members, &mut seen).await;
 
     // Apply.

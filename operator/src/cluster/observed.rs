@@ -63,6 +63,8 @@ pub(crate) struct Changes {
     pub(crate) is_class_outdated: bool,
     /// Whether the existing members must restart before new members can join with the desired settings.
     pub(crate) must_roll_first: bool,
+    /// Whether a hibernated cluster must wake with the desired template, because no roll may lead to that image.
+    pub(crate) needs_full_stop: bool,
     pub(crate) unbound: UnboundClaims,
 }
 
@@ -77,6 +79,8 @@ pub(crate) struct Risks {
     pub(crate) own_writes: BTreeSet<Ordinal>,
     /// The advice for a user, if the member list comes from a [rolled-back](super::decide::rollback) disk.
     pub(crate) rollback_advice: Option<String>,
+    /// The tag of an [unsupported release](super::decide::release) that a pod has, or is about to get.
+    pub(crate) old_tag: Option<String>,
 }
 
 /// The StatefulSet.

@@ -21,6 +21,7 @@ use super::volume_failure::VolumeFailure;
 use crate::api::v1alpha1::{
     FromNewest, QuorateBackupSchedule, QuorateCluster, RestoreRequest, Snapshot,
 };
+use crate::values::Version;
 
 /// The cluster that a reconcile works on. This is the result of `prepare`.
 pub(crate) struct Subject {
@@ -49,14 +50,28 @@ pub(crate) struct Observation {
     /// A member or a backup Job that may still dial the scheme that the next roll drops.
     pub(crate) unmoved_dialer: Option<String>,
     pub(crate) start: Start,
+    pub(crate) job_release: JobRelease,
     pub(crate) slow_disks: SlowDisks,
     /// The request for a restore under the same name, with its snapshot or archive, if that was found.
     pub(crate) restore_source: Option<(RestoreRequest, Box<Snapshot>)>,
 }
 
+/// The verdict on the image of the backup Jobs.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) enum JobRelease {
+    #[default]
+    Supported,
+    /// The image is supported too, but the user numbers the images, so its tag may look old.
+    OwnNumbers,
+    /// The image with this tag has an unsupported release.
+    Old(String),
+}
+
 /// The facts that the members report about their stores.
 #[derive(Default)]
 pub(crate) struct Stores {
+    /// The release of each responding member, if it has told that.
+    pub(crate) releases: BTreeMap<Ordinal, Option<Version>>,
     /// The responding members whose state store is compressed.
     pub(crate) compressed: BTreeSet<Ordinal>,
     /// The responding members whose release does not read the file with the quota.

@@ -31,6 +31,7 @@ const NEED_A_PERSON: &[&str] = &[
     reasons::DISKS_OF_ANOTHER_CLUSTER,
     reasons::HIBERNATED,
     reasons::NAME_TAKEN,
+    reasons::OLD_RELEASE,
     reasons::PEER_URL_CHANGED,
     reasons::RESTORE_FAILED,
     reasons::SPEC_REFUSED,

@@ -27,7 +27,9 @@ use crate::backup::observed::Run;
 use crate::backup::outcome::{Outcome, one_line};
 use crate::backup::plan::Action;
 use crate::backup::settings::{self, knows_archives, knows_keys};
-use crate::backup::state::{archive, has_ended, is_deleting, is_saved, is_unwanted, location};
+use crate::backup::state::{
+    archive, deletion_obstacle, has_ended, is_deleting, is_saved, is_unwanted, location,
+};
 use crate::backup::{backoff, job, names};
 use crate::job_state::{End, end_of};
 use crate::owners::{belongs_to, owned_by, uncontrolled_job};
@@ -242,6 +244,9 @@ impl Pruner<'_, '_> {
 
     /// Starts the Job that deletes a snapshot, or returns why it cannot start.
     fn start(&mut self, backup: &QuorateBackup) -> Option<String> {
+        if let Some(obstacle) = deletion_obstacle(self.cluster) {
+            return Some(obstacle);
+        }
         let archive = archive(backup)
             .filter(|_| self.lineage.may_prune(backup, self.draft.schedule, self.former));
         let is_old = knows_keys(&settings::image(self.cluster)) == Some(false);

@@ -271,7 +271,43 @@ async fn only_capable_images_use_an_archive() {
     }
     assert_says(&site.message(), "continuous backups need version 0.2");
     site.save("new").await;
-    assert!(!site.job_pod("old-delete").to_string().contains("--archive"));
+    assert!(site.job_pod("old-delete").is_null());
+}
+
+#[tokio::test]
+async fn old_image_saves_backups_but_deletes_none_until_its_upgrade() {
+    let site = Site::new(json!({})).await;
+    site.change(CLUSTERS, json!({"jobs": {"image": {"tag": "0.7.0"}}})).await;
+    site.save("old").await;
+    site.save("new").await;
+    assert!(site.job_pod("old-delete").is_null() && site.archiver().is_object());
+    assert_eq!(site.kube.get("cronjobs", "nightly")["spec"]["suspend"], false);
+    assert_says(&site.message(), "raise the tag in image or jobs.image");
+
+    site.change(CLUSTERS, json!({"jobs": null})).await;
+    site.end("old-delete", 0, "{}").await;
+    assert!(site.status()["message"].is_null());
+}
+
+#[tokio::test]
+async fn verdict_of_the_cluster_overrules_the_tag_of_a_deletion() {
+    for (tag, is_old, generation, deletes) in
+        [("latest", "True", 2, false), ("0.5.0", "False", 2, true), ("0.5.0", "False", 1, false)]
+    {
+        let site = Site::new(json!({})).await;
+        let mut conditions = super::available("True");
+        let mut verdict = conditions[0].clone();
+        verdict["type"] = json!("OldRelease");
+        verdict["status"] = json!(is_old);
+        verdict["observedGeneration"] = json!(generation);
+        conditions.as_array_mut().unwrap().push(verdict);
+        site.change(CLUSTERS, json!({"image": {"tag": tag}})).await;
+        let patch = json!({"metadata": {"generation": 2}, "status": {"conditions": conditions}});
+        site.kube.patch(CLUSTERS, "demo", patch);
+        site.save("old").await;
+        site.save("new").await;
+        assert_eq!(site.job_pod("old-delete").is_object(), deletes, "{tag} {generation}");
+    }
 }
 
 #[tokio::test]

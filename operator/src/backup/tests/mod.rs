@@ -86,7 +86,7 @@ impl Site {
         let members = [member("demo-0", "Unreachable"), member("demo-1", "Follower")];
         kube.create(CLUSTERS, json!({
             "metadata": {"name": "demo", "annotations": {IMAGE: "{}"}},
-            "spec": {"storage": {"size": "1Gi"}, "image": {"repository": "quorate", "tag": "0.3.0"}},
+            "spec": {"storage": {"size": "1Gi"}, "image": {"repository": "quorate", "tag": "0.8.0"}},
             "status": {"clusterID": "1", "conditions": available("True"), "members": members},
         }));
         kube.create("secrets", json!({"metadata": {"name": "age", "resourceVersion": "1"}}));
@@ -375,7 +375,7 @@ async fn archive_loses_one_base_at_a_time() {
 
 #[tokio::test]
 async fn only_new_images_get_a_result_file() {
-    for (tag, expected) in [("0.3.0", true), ("0.2.0", false), ("latest", false)] {
+    for (tag, expected) in [("0.8.0", true), ("latest", false)] {
         let site = Site::new(json!({})).await;
         site.save("old").await;
         site.start("nightly", "new");

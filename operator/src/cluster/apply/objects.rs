@@ -17,12 +17,12 @@ use super::slow_disks::SlowDisks;
 use crate::api::keys::{
     ADOPTED_FROM, CLUSTER_UID_LABEL, COMPRESSED_ANNOTATION, FORMER_CLUSTER,
     LEFT_SERVICE_ANNOTATION, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, MOVE_CLIENTS,
-    NAMESPACE_ANNOTATION, QUOTA_BY_FLAG, QUOTA_RECORD, ROLLED_BACK_ANNOTATION, SERVING_LABEL,
-    SWITCHES_ANNOTATION, TAG_ANNOTATION, VOLUME_FAILURE,
+    NAMESPACE_ANNOTATION, QUOTA_BY_FLAG, QUOTA_RECORD, RELEASE_ANNOTATION, ROLLED_BACK_ANNOTATION,
+    SERVING_LABEL, SWITCHES_ANNOTATION, TAG_ANNOTATION, VOLUME_FAILURE,
 };
 use crate::api::v1alpha1::{ConfigSwitches, OnDelete, TlsMode};
 use crate::cluster::backend_quota;
-use crate::cluster::children::{Children, LostNode, ordinal_of};
+use crate::cluster::children::{Children, LostNode, ordinal_of, release_note};
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::tls::{certificate, network_policy};
 use crate::cluster::manifests::{narrowed_client_service, services_and_budget};
@@ -275,6 +275,9 @@ fn annotations(
     if let Some(report) = observed.member(ordinal).and_then(|member| observed.report(member)) {
         annotations.push((MEMBER_ANNOTATION, Some(report.member.to_string())));
         annotations.push((TAG_ANNOTATION, pod.tag.clone()));
+        if let (Some(Some(release)), Some(tag)) = (seen.stores.releases.get(&ordinal), &pod.tag) {
+            annotations.push((RELEASE_ANNOTATION, release_note(*release, tag)));
+        }
         let namespace = observed.copied_from.as_ref().unwrap_or(&cluster.namespace);
         annotations.push((NAMESPACE_ANNOTATION, Some(namespace.clone())));
         let has_switches = cluster.switches != ConfigSwitches::default();

@@ -27,7 +27,7 @@ use quorate_proto::member_exit::{
 };
 
 use crate::cluster::observed::{Claim, Disk, Observed, Ordinal};
-use crate::values::{Version, version};
+use crate::values::{Version, refuse_version, skips, version};
 
 /// Interprets the last exit code of a server that does not run.
 pub(crate) fn disk(exit_code: Option<i32>) -> Disk {
@@ -92,9 +92,49 @@ pub(crate) fn node_lost_since(
 ///
 /// If one version is unknown, the result is unknown and no tag is refused. A wrong tag then stops the roll at the first
 /// pod, which keeps its PVC.
+///
+/// A member may stay down after a full stop has skipped releases. Its PVC then no longer counts.
 pub(crate) fn cluster_version<'a>(claims: impl Iterator<Item = &'a Claim>) -> Option<Version> {
     let used = claims.filter(|claim| claim.foreign.is_none() && claim.member.is_some());
-    used.map(|claim| version(claim.tag.as_ref()?)).min()?
+    let versions: Vec<Version> =
+        used.map(|claim| version(claim.tag.as_ref()?)).collect::<Option<_>>()?;
+    let highest = *versions.iter().max()?;
+    versions.into_iter().filter(|ran| !skips(*ran, highest)).min()
+}
+
+/// The versions of the members' pods, and of the pods that the StatefulSet can create.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Running {
+    /// One of the tags names no version.
+    #[default]
+    Unknown,
+    /// No pod exists, and Kubernetes creates none.
+    Nothing,
+    AtLeast(Version),
+}
+
+impl Running {
+    pub(crate) fn of(tags: impl IntoIterator<Item = Option<String>>) -> Self {
+        match tags.into_iter().map(|tag| version(&tag?)).min() {
+            None => Self::Nothing,
+            Some(None) => Self::Unknown,
+            Some(Some(lowest)) => Self::AtLeast(lowest),
+        }
+    }
+
+    /// Returns why a cluster whose data has the version `data` cannot change to a tag.
+    ///
+    /// Each release opens all older data, so only running members limit how far a cluster may go up. That includes the
+    /// time after a full stop, in which the pods have the new image and the PVCs still note the former one.
+    pub(crate) fn refuse(self, tag: &str, data: Version) -> Option<String> {
+        let desired = version(tag)?;
+        let reached = match self {
+            Self::Unknown => data,
+            Self::Nothing => desired,
+            Self::AtLeast(lowest) => lowest.min(desired),
+        };
+        refuse_version(tag, reached.max(data))
+    }
 }
 
 /// Returns `maxUnavailable` of the PodDisruptionBudget.

@@ -16,6 +16,7 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 use super::evidence::is_data_gone;
 use super::growth::{self, GrowthOrder};
+use super::release::admit;
 use super::replacement::{self, Turn};
 use super::step::{Plan, Step};
 use super::wait::Wait;
@@ -114,6 +115,7 @@ impl Planner<'_> {
             self.delete_leftover_claim(),
             scale_up,
         ];
+        let rules = rules.map(|rule| rule.map(|plan| admit(plan, self.observed)));
         let found = || rules.iter().flatten();
         let step = found().find(|plan| matches!(plan, Plan::Do(_)));
         step.or_else(|| found().next()).cloned().unwrap_or(Plan::Settled)
@@ -152,10 +154,32 @@ impl Planner<'_> {
         if self.desired.hibernated && !is_asleep && loses_disk() {
             return None;
         }
+        let wakes = is_asleep && !self.desired.hibernated;
+        if wakes && let Some(plan) = self.end_full_stop() {
+            return Some(plan);
+        }
         if is_asleep != self.desired.hibernated {
             return Some(Plan::Do(Step::SetReplicas { replicas }));
         }
         is_asleep.then_some(Plan::Settled)
+    }
+
+    /// Gives all members of a stopped cluster the desired template at once, if they cannot roll to its image.
+    ///
+    /// Any other cluster wakes with the template that worked, so that a broken image still stops at the first pod.
+    fn end_full_stop(&self) -> Option<Plan> {
+        if !self.observed.changes.needs_full_stop {
+            return None;
+        }
+        if let Some(&ordinal) = self.observed.pods.keys().next() {
+            return Some(Plan::Wait(Wait::FullStop { ordinal }));
+        }
+        // The controller may still create a former pod until it has observed zero replicas.
+        if !self.set.is_current {
+            return Some(Plan::Wait(Wait::Controller));
+        }
+        (!self.is_template_settled() && !self.desired.is_refused)
+            .then_some(Plan::Do(Step::SettleTemplate))
     }
 
     /// Waits until the first member has formed the cluster. Then deletes the seed ConfigMap, so that a member with an
@@ -176,7 +200,7 @@ impl Planner<'_> {
         if disks > self.set.replicas {
             return Plan::Do(Step::SetReplicas { replicas: disks });
         }
-        let recovery = self.recover();
+        let recovery = self.recover().map(|plan| admit(plan, self.observed));
         let is_step = |plan: &Plan| matches!(plan, Plan::Do(_));
         // A recovery waits for unresponsive members. The cause may be a broken pod template, so a roll may go ahead.
         let step = recovery.clone().filter(is_step).or_else(|| self.roll().filter(is_step));
@@ -567,15 +591,17 @@ impl Planner<'_> {
             && !(0..self.set.replicas).all(|ordinal| self.observed.pods.contains_key(&ordinal))
     }
 
+    fn is_template_settled(&self) -> bool {
+        self.set.template == self.desired.template && self.set.settled_template.is_none()
+    }
+
     fn settle_template(&self) -> Option<Plan> {
-        let is_settled =
-            self.set.template == self.desired.template && self.set.settled_template.is_none();
         let next = || match self.unready_after_update() {
             _ if self.is_pod_missing(None) => Plan::Wait(Wait::Controller),
             Some(ordinal) => Plan::Wait(Wait::Updated { ordinal }),
             None => Plan::Do(Step::SettleTemplate),
         };
-        (!is_settled).then(next)
+        (!self.is_template_settled()).then(next)
     }
 
     /// Orders pods for a roll: pods that serve nothing, then unhealthy members, then followers, the leader last.

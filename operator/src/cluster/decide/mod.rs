@@ -9,7 +9,7 @@
 //! | members deny the operator | wait, unless the cluster is new and switches to TLS |
 //! | the next PVC would get an outdated size, class or owner | recreate the StatefulSet |
 //! | a new cluster would serve no data, or old data, beside its backups | wait at the `gate` |
-//! | `members` has a step: form, recover, repair, roll or scale | that step |
+//! | `members` has a step: form, recover, repair, roll or scale | that step, unless it could lose the data of an old `release` |
 //! | a peer URL has the wrong scheme | change the scheme; this also precedes a new learner |
 //! | otherwise | the reason of `members` or of TLS to wait, if there is one |
 
@@ -18,6 +18,7 @@ pub(crate) mod evidence;
 pub(crate) mod gate;
 pub(super) mod growth;
 pub(crate) mod members;
+pub(crate) mod release;
 pub(crate) mod replacement;
 mod restore;
 pub(super) mod rollback;

@@ -27,6 +27,7 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use quorate_proto::targets::RESTORED_REVISIONS;
 
 use super::step::{RestoreStep, Step};
+use super::wait::old_release;
 use crate::api::keys::RESTORE;
 use crate::api::v1alpha1::{Phase, RestoreStatus};
 use crate::cluster::desired::Cluster;
@@ -152,6 +153,10 @@ impl<'a> Rules<'a> {
                 failure("the request has waited an hour for a size that its backup fits")
             }
             (None, _) if is_late => failure("the request has waited an hour for its backup"),
+            // If the request only waited, it would replace the data by surprise, right after the upgrade.
+            (None, _) if let Some(tag) = &self.observed.risks.old_tag => {
+                failure(&old_release("restores nothing under the same name", tag))
+            }
             (None, _) => self.prepare(request),
         }
     }

@@ -51,7 +51,7 @@ pub(crate) enum Step {
     OfferTemplate,
     /// Gives the next pod the template that worked.
     RestoreTemplate,
-    /// Records that all pods run the new template.
+    /// Records that all pods run the new template, or will do so after a full stop.
     SettleTemplate,
     /// Restarts a pod.
     /// - With `is_ready`, the operator evicts the pod, so that the PodDisruptionBudget arbitrates between this step and

@@ -11,6 +11,7 @@ use crate::cluster::desired::Cluster;
 use crate::cluster::inventory::FORMER_UID;
 use crate::cluster::manifests::DATA;
 use crate::cluster::observed::{Disk, Id, Ordinal};
+use crate::values::too_old;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
@@ -107,6 +108,15 @@ pub(crate) enum Wait {
     PeerUrl {
         ordinal: Ordinal,
     },
+    /// The described step could lose data, because the image with this tag has an [old release](super::release).
+    OldRelease {
+        step: String,
+        tag: String,
+    },
+    /// A former pod must be gone before the members start with a distant release.
+    FullStop {
+        ordinal: Ordinal,
+    },
     AllDisksLost,
     /// No quorum responds. `lost_cluster` is the cluster's ID if a majority of its PVCs is lost.
     NoQuorum {
@@ -180,7 +190,8 @@ impl Wait {
             Self::Held(hold) => hold.reason(),
             Self::OtherOperator => "OtherOperator",
             Self::ForeignClaims { .. } => reasons::DISKS_OF_ANOTHER_CLUSTER,
-            Self::Controller | Self::Pod { .. } => "WaitingForPod",
+            Self::Controller | Self::Pod { .. } | Self::FullStop { .. } => "WaitingForPod",
+            Self::OldRelease { .. } => reasons::OLD_RELEASE,
             Self::Disk { .. } => "WaitingForDisk",
             Self::UnknownLearner { .. } => reasons::UNKNOWN_LEARNER,
             Self::Unreachable { .. } => reasons::MEMBER_UNREACHABLE,
@@ -213,6 +224,7 @@ impl Wait {
             | Self::PeerUrl { .. }
             | Self::DeletedDisk { .. }
             | Self::UnknownLearner { .. }
+            | Self::OldRelease { .. }
             | Self::AllDisksLost
             | Self::NoQuorum { lost_cluster: Some(_) }
             | Self::Survivor { .. } => Class::NeedsHelp,
@@ -231,6 +243,7 @@ impl Wait {
             | Self::OtherOperator
             | Self::Controller
             | Self::Pod { .. }
+            | Self::FullStop { .. }
             | Self::Disk { .. }
             | Self::Unreachable { .. }
             | Self::Learner { .. }
@@ -285,10 +298,7 @@ impl Wait {
                 format!("the old disk of {cluster}-{ordinal} is being deleted")
             }
             Self::UnknownLearner { id } => unknown_learner(cluster, namespace, *id),
-            Self::Unreachable { ordinal } => format!(
-                "pod {cluster}-{ordinal} is ready, but does not answer the operator on port {CLIENT_PORT}; if it stays \
-                 so, look for a NetworkPolicy"
-            ),
+            Self::Unreachable { ordinal } => silent_pod(cluster, *ordinal),
             Self::DeletedDisk { ordinal } => format!(
                 "the claim of {cluster}-{ordinal} was deleted, so its data is lost when the pod ends; raise `replicas`, \
                  so that other members copy the data first"
@@ -304,6 +314,8 @@ impl Wait {
             Self::PeerUrl { ordinal } => format!(
                 "the member on the disk of {cluster}-{ordinal} has another peer URL; set it back with `etcdctl member update`"
             ),
+            Self::OldRelease { step, tag } => old_release(&format!("does not {step}"), tag),
+            Self::FullStop { ordinal } => full_stop(cluster, namespace, *ordinal),
             Self::AllDisksLost => all_disks_lost(cluster, namespace),
             Self::Security { message, .. }
             | Self::Switching { message }
@@ -319,6 +331,30 @@ impl Wait {
             ),
         }
     }
+}
+
+/// Says what the operator leaves undone for an old release, and names the ways up.
+pub(crate) fn old_release(omission: &str, tag: &str) -> String {
+    format!(
+        "{}, so the operator {omission}; to upgrade, set `hibernated: true`, wait until the pods are gone, and then set \
+         image.tag to {} and `hibernated: false`; healthy members can also roll up by one minor version at a time",
+        too_old(tag),
+        env!("CARGO_PKG_VERSION"),
+    )
+}
+
+fn full_stop(cluster: &str, namespace: &str, ordinal: Ordinal) -> String {
+    format!(
+        "the members start with the new image once the pod {cluster}-{ordinal} is gone; if its node is lost, power that \
+         node off, and run `kubectl -n {namespace} delete pod {cluster}-{ordinal} --force`"
+    )
+}
+
+fn silent_pod(cluster: &str, ordinal: Ordinal) -> String {
+    format!(
+        "pod {cluster}-{ordinal} is ready, but does not answer the operator on port {CLIENT_PORT}; if it stays so, look \
+         for a NetworkPolicy"
+    )
 }
 
 fn needed_for_quorum(cluster: &str, ordinal: Ordinal) -> String {

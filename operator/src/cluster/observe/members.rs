@@ -14,6 +14,7 @@ use crate::cluster::observed::{Id, Member, Observed, Ordinal, Report};
 use crate::cluster::replies::{DiskRating, Refusal, Replies};
 use crate::cluster::state::Observation;
 use crate::member_client::{MemberClient, MemberList, MemberReply, Members};
+use crate::values::Version;
 
 /// The timeout for the status request to a pod that is probably waiting to join.
 const JOINING_TIMEOUT: Duration = Duration::from_millis(100);
@@ -21,7 +22,8 @@ const JOINING_TIMEOUT: Duration = Duration::from_millis(100);
 /// A deposed leader confirms no list, and must not hold up each reconcile for the whole time of an RPC.
 const SIDE_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Reply = Result<MemberReply, Option<Refusal>>;
+/// A member's response, with its release if that is known.
+type Reply = Result<(MemberReply, Option<Version>), Option<Refusal>>;
 
 /// Adds the reports and the member list to an observation.
 ///
@@ -68,13 +70,16 @@ pub(crate) async fn ask(cluster: &Cluster, clients: &Members, seen: &mut Observa
 
 async fn status(client: Result<MemberClient, String>) -> Reply {
     let client = client.map_err(|reason| Some(Refusal::Handshake(reason)))?;
-    client.status_reply().await.map_err(|error| client.refusal(&error))
+    let reply = client.status_reply().await.map_err(|error| client.refusal(&error))?;
+    let release = client.release(&reply).await;
+    Ok((reply, release))
 }
 
 fn note(seen: &mut Observation, ordinal: Ordinal, reply: Reply) {
     let Observation { replies, stores, .. } = seen;
     match reply {
-        Ok(MemberReply { status, is_compressed, reads_quota_file, live_bytes }) => {
+        Ok((MemberReply { status, is_compressed, reads_quota_file, live_bytes }, release)) => {
+            stores.releases.insert(ordinal, release);
             stores.live_bytes.extend(live_bytes.map(|bytes| (ordinal, bytes)));
             replies.statuses.insert(ordinal, status);
             stores.without_quota_file.extend((!reads_quota_file).then_some(ordinal));

@@ -8,6 +8,7 @@
 //! | [`children`] | the StatefulSet, pods, PVCs and lost nodes | the cluster object was read |
 //! | [`members()`] | the status of each member, and the member list | the operator's certificate was read |
 //! | [`port_gates`] | the facts on which the TLS ports of the next pod depend | the certificates were renewed |
+//! | [`releases::add`] | nothing: it finds the releases behind the image tags | the spec was validated |
 //! | [`connections_and_disks`] | the links between members, and their slow disks | the next pod's template is known |
 //! | [`restore::request`] | the request to restore this cluster, and its Job | the objects were applied |
 
@@ -18,6 +19,7 @@ pub(super) mod lost_restore;
 mod members;
 mod nodes;
 mod overdue;
+pub(super) mod releases;
 pub(super) mod restore;
 mod search;
 pub(super) mod start;

@@ -16,14 +16,14 @@ use crate::api::v1alpha1::{
 };
 use crate::cluster::backend_quota::{QuotaFacts, delivery};
 use crate::cluster::children::{Children, granted_bytes};
-use crate::cluster::decide::evidence;
+use crate::cluster::decide::evidence::{self, Running};
 use crate::cluster::desired::{BackendQuota, Cluster, DesiredMembers, Ports};
 use crate::cluster::observed::Id;
 use crate::cluster::secure::settings;
 use crate::cluster::sizing;
 use crate::cluster::switches;
 use crate::pods::pod_error;
-use crate::values::{Version, duration, hash, refuse_version};
+use crate::values::{OLDEST_SUPPORTED, Version, duration, hash};
 
 /// The server refuses shorter election timeouts.
 const HEARTBEATS_PER_ELECTION_MIN: u32 = 5;
@@ -37,6 +37,7 @@ pub(crate) struct Limits {
     pub(crate) common_bytes: u64,
     /// The lowest version that the members last ran, which is the version of the cluster.
     pub(crate) version: Option<Version>,
+    pub(crate) running: Running,
     pub(crate) quota: QuotaFacts,
     /// The UIDs of the clusters from which the PVCs were adopted.
     pub(crate) adopted_from: Vec<String>,
@@ -48,10 +49,20 @@ impl Limits {
     pub(crate) fn of(children: &Children, uid: &str) -> Self {
         let formers =
             children.claims.iter().filter_map(|claim| claim.annotations().get(ADOPTED_FROM));
+        // Members refuse a distant peer, so a roll from an old image called `latest` must not skip a release either.
+        let noted = || {
+            children
+                .noted_releases()
+                .into_values()
+                .max()
+                .filter(|release| *release < OLDEST_SUPPORTED)
+        };
         Self {
             granted_bytes_max: children.granted_bytes_max(uid),
             common_bytes: children.claims.iter().filter_map(granted_bytes).min().unwrap_or(0),
-            version: evidence::cluster_version(children.observed_claims(uid).values()),
+            version: evidence::cluster_version(children.observed_claims(uid).values())
+                .or_else(noted),
+            running: children.running,
             quota: QuotaFacts::of(children, uid),
             adopted_from: formers.cloned().collect(),
         }
@@ -66,7 +77,7 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         .inspect_err(|error| validation_errors.push(error.clone()))
         .unwrap_or_default();
     let tag = spec.pods.image.tag.as_deref().unwrap_or_default();
-    validation_errors.extend(limits.version.and_then(|cluster| refuse_version(tag, cluster)));
+    validation_errors.extend(limits.version.and_then(|data| limits.running.refuse(tag, data)));
     validation_errors.extend(settings::errors(
         &object.name_any(),
         spec,
@@ -307,7 +318,7 @@ mod tests {
             assert_eq!(refused(tag), "", "{tag}");
         }
         for tag in ["1.4.0", "2.1.0", "3.0.0"] {
-            assert!(refused(tag).ends_with("update to 1.3 first"), "{tag}: {}", refused(tag));
+            assert!(refused(tag).contains("update to 1.3 first"), "{tag}: {}", refused(tag));
         }
         for tag in ["1.1.9", "0.9.0"] {
             assert!(refused(tag).contains("is older than the version 1.2"), "{tag}");

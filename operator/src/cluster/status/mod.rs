@@ -16,6 +16,7 @@
 //! | `Hibernated`, `OutOfMemory` | the pods and their last exits | the watch of pods |
 //! | `Withheld` | the report of a search Job, or of the restore Job | polls every 2 s |
 //! | `TemplateEdited` | the StatefulSet's pod template | the watch of StatefulSets |
+//! | `OldRelease` | the image tags; the release that each member reports | watches; polls of the members |
 //! | `Stalled` | the validation, or the restore Job | the watch of clusters |
 //!
 //! The operator replaces a silent watch after 40 s, and reads all evidence again after an hour. If a reconcile fails or
@@ -47,16 +48,17 @@ pub(crate) use self::situation::Inputs;
 use self::situation::Situation;
 use super::backend_quota;
 use super::decide::step::{Plan, Step};
-use super::decide::wait::Wait;
+use super::decide::wait::{Wait, old_release};
 use super::decide::{self, Choice, bootstrap};
 use super::desired::Cluster;
 use super::observed::Id;
 use super::sizing::report::{RestoreNeed, STORAGE_LIMITED, Volumes, oversized};
-use super::state::{Observation, Start, Subject};
+use super::state::{JobRelease, Observation, Start, Subject};
 use super::topology::MEMBERS_MIN;
 use crate::api::reasons;
 use crate::api::v1alpha1::{BootstrapPhase, BootstrapStatus, ClusterStatus, Phase, RECOVERABLE};
 use crate::conditions::{Finding, condition, condition_in};
+use crate::values::too_old;
 
 /// The type of the condition which says that `bootstrap.fromBackup` has passed over a newer backup.
 ///
@@ -152,6 +154,7 @@ fn further_conditions(
     let findings = [
         (NEWER_BACKUP, newer_backup(cluster, &inputs.seen.start, old)),
         (STORAGE_LIMITED, limited),
+        (reasons::OLD_RELEASE, release(inputs.seen)),
         ("Secure", Some(inputs.secure.clone())),
         ("RotatingCA", Some(rotating)),
     ];
@@ -160,6 +163,22 @@ fn further_conditions(
         Some(condition(&old.conditions, generation, type_, found?, inputs.now))
     });
     conditions.collect()
+}
+
+/// Returns the condition `OldRelease`, which the retention of backups obeys too. It is false only where a tag may mislead.
+fn release(seen: &Observation) -> Option<Finding> {
+    let omission = "removes no member, deletes no PVC or backup, and starts no recovery or restore";
+    match (&seen.observed.risks.old_tag, &seen.job_release) {
+        (Some(tag), _) => Some(Finding::yes("OldMembers", old_release(omission, tag))),
+        (None, JobRelease::Old(tag)) => {
+            let remedy = "so the operator deletes no backup; raise or remove jobs.image.tag";
+            Some(Finding::yes("OldJobImage", format!("{}, {remedy}", too_old(tag))))
+        }
+        (None, JobRelease::OwnNumbers) => {
+            Some(Finding::no(reasons::OWN_NUMBERS, "the image tags do not name Quorate's releases"))
+        }
+        (None, JobRelease::Supported) => None,
+    }
 }
 
 /// Returns the facts that the size of a restore's PVC depends on, for a new cluster or a restore under the same name.
@@ -212,9 +231,10 @@ fn remarks(
     limited: Option<&Finding>,
 ) -> Remarks {
     let Subject { children, cluster, .. } = subject;
+    let release = release(seen).filter(|found| found.is_true);
     Remarks {
         obstacle: seen.start.obstacle.clone().or_else(|| children.obstacle.clone()),
-        hint: applied.hint.clone().or_else(|| Some(limited?.message.clone())),
+        hint: applied.hint.clone().or_else(|| Some(limited.or(release.as_ref())?.message.clone())),
         out_of_memory: children.out_of_memory(),
         smallest_volume: children.smallest_volume(),
         waiting_raise: backend_quota::waiting_raise(cluster, seen),

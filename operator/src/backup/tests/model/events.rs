@@ -29,7 +29,7 @@ const EVENTS: &[Event] = &[
         it.change(json!({"continuous": (!is_on).then(|| json!({}))}));
     }),
     ("the image changes", |it| {
-        let tag = it.rng.choice(["0.1.0", "0.2.0", "0.3.0", "0.4.0"]).map(str::to_owned);
+        let tag = it.rng.choice(["0.1.0", "0.2.0", "0.3.0", "0.8.0"]).map(str::to_owned);
         it.objects.cluster.iter_mut().for_each(|it| it.spec.pods.image.tag.clone_from(&tag));
     }),
     ("a policy refuses", |it| {
@@ -104,7 +104,7 @@ impl World {
         }
         self.data.revision += 10;
         self.set_quorum(true);
-        self.objects.cluster.as_mut().unwrap().spec.pods.image.tag = Some("0.4.0".to_owned());
+        self.objects.cluster.as_mut().unwrap().spec.pods.image.tag = Some("0.8.0".to_owned());
     }
 
     pub(super) fn change_job_settings(&mut self) {
@@ -135,7 +135,7 @@ impl World {
     }
 
     fn create_cluster(&mut self) {
-        let tag = if self.one_in(4) { "0.3.0" } else { "0.4.0" };
+        let tag = if self.one_in(4) { "0.3.0" } else { "0.8.0" };
         let mut cluster: QuorateCluster = typed(json!({
             "metadata": {"name": "demo", "annotations": {IMAGE: "{}"}},
             "spec": {"storage": {"size": "1Gi"}, "image": {"repository": "quorate", "tag": tag}},

@@ -237,7 +237,8 @@ impl World {
     /// Runs the command of a Job, and reads its termination message as the operator does.
     fn finish(&mut self, job: &mut Job) -> Outcome {
         let pod = job::pod(job).unwrap();
-        let is_released = !job::container(pod).unwrap().image.as_ref().unwrap().ends_with(":0.4.0");
+        let is_released = !job::container(pod).unwrap().image.as_ref().unwrap().ends_with(":0.8.0");
+        assert!(!is_released || command(job) != "delete", "an unsupported image deletes a backup");
         let location = job::saved_to(job).or(job::subject(pod)).unwrap();
         let loses_pod = self.mishap(25);
         let mut report = match command(job) {

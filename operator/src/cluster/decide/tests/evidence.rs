@@ -49,7 +49,7 @@ fn mistyped_tag_can_be_corrected() {
         let mut new = World::new(1);
         new.wanted.replicas = replicas;
         for mut world in [new, running(replicas)] {
-            assert_ne!(update(&mut world, "broken:0.2.0"), Plan::Settled);
+            assert_ne!(update(&mut world, "broken:0.9.0"), Plan::Settled);
             assert_eq!(update(&mut world, "first"), Plan::Settled);
             assert!(world.is_as_wanted());
         }
@@ -59,7 +59,7 @@ fn mistyped_tag_can_be_corrected() {
 #[test]
 fn hibernated_cluster_refuses_a_downgrade() {
     let mut world = running(3);
-    update(&mut world, "new:0.2.0");
+    update(&mut world, "new:0.9.0");
     world.wanted.hibernated = true;
     update(&mut world, "first");
     assert!(world.is_refused(&world.observe().observed));
@@ -94,7 +94,7 @@ fn corrupt_volume_is_replaced() {
 fn image_that_misreads_data_costs_no_volume() {
     for replicas in 1..=3 {
         let mut world = running(replicas);
-        let plan = update(&mut world, "misreading:0.2.0");
+        let plan = update(&mut world, "misreading:0.9.0");
         assert!(matches!(plan, Plan::Wait(Wait::Exited { disk: Disk::Damaged, .. })), "{plan:?}");
         assert_eq!(update(&mut world, "first"), Plan::Settled);
     }
@@ -103,12 +103,12 @@ fn image_that_misreads_data_costs_no_volume() {
 #[test]
 fn rollback_keeps_data_of_a_newer_version() {
     let mut world = running(3);
-    world.wanted.template = "new:0.2.0".to_owned();
-    while world.observe().observed.claims[&2].tag.as_deref() != Some("0.2.0") {
+    world.wanted.template = "new:0.9.0".to_owned();
+    while world.observe().observed.claims[&2].tag.as_deref() != Some("0.9.0") {
         turn(&mut world);
     }
     assert!(matches!(update(&mut world, "first"), Plan::Wait(Wait::Exited { ordinal: 2, .. })));
-    assert_eq!(update(&mut world, "new:0.2.0"), Plan::Settled);
+    assert_eq!(update(&mut world, "new:0.9.0"), Plan::Settled);
 }
 
 #[test]

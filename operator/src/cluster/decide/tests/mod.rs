@@ -9,6 +9,7 @@ mod cache;
 mod evidence;
 mod growth;
 mod known_failures;
+mod releases;
 mod requests;
 mod restore;
 mod volumes;

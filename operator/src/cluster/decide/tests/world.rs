@@ -7,6 +7,7 @@ mod faults;
 mod gate;
 mod growth;
 mod kubernetes;
+mod releases;
 mod restore;
 mod steps;
 mod truth;

@@ -209,3 +209,20 @@ fn only_a_lasting_refusal_of_a_removal_is_quoted() {
     assert_eq!(message(14), "remove member 2 with the ID 2");
     assert_eq!(message(15), "cannot remove member 2 with the ID 2: too early");
 }
+
+#[test]
+fn old_release_names_the_way_up_until_the_upgrade() {
+    let mut seen =
+        Observation { job_release: JobRelease::Old("0.5.0".to_owned()), ..Observation::default() };
+    seen.observed.risks.old_tag = Some("0.7.0".to_owned());
+    let members = release(&seen).unwrap();
+    assert!(members.is_true && members.message.contains("tag 0.7.0 is older than release 0.8"));
+    assert!(members.message.contains("set `hibernated: true`"), "{}", members.message);
+
+    seen.observed.risks.old_tag = None;
+    let jobs = release(&seen).unwrap();
+    assert!(jobs.is_true && jobs.message.ends_with("raise or remove jobs.image.tag"));
+
+    seen.job_release = JobRelease::Supported;
+    assert!(release(&seen).is_none());
+}

@@ -135,7 +135,7 @@ impl World {
         self.has_data(member) && !self.claims[&member.ordinal].is_terminating
     }
 
-    fn return_nodes(&mut self) {
+    pub(super) fn return_nodes(&mut self) {
         for pod in self.pods.values_mut() {
             (pod.node_lost_since, pod.orphaned, pod.false_exit_code) = (None, None, None);
         }
@@ -148,7 +148,7 @@ impl World {
         self.growth.limit = None;
         self.wanted.hibernated = false;
         self.requests.is_paused = false;
-        self.wanted.template = "last:0.2.0".to_owned();
+        self.wanted.template = "last:0.9.0".to_owned();
         // Corruption during an upgrade needs the decision of a user.
         self.wanted.replace_member = self.corrupt_claim().and_then(|claim| claim.noted);
         // The operator asks for a second member if the only one has a deleted claim.

@@ -6,15 +6,14 @@ use super::{Data, Seen, SimClaim, SimMember, Volume, World};
 use crate::cluster::decide::evidence::{NodeState, cluster_version, node_lost_since};
 use crate::cluster::decide::step::Step;
 use crate::cluster::observed::{Id, Observed, Ordinal};
-use crate::values::refuse_version;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 /// Time after which Kubernetes deletes the pods of a deleted Node. It exceeds `repair.after` of the model.
 const POD_GC_DELAY: SignedDuration = SignedDuration::from_secs(40);
 
-/// Returns the image tag of a template like `new:0.2.0`.
+/// Returns the image tag of a template like `new:0.9.0`.
 pub(super) fn tag(template: &str) -> String {
-    template.split_once(':').map_or("0.1.0", |(_, tag)| tag).to_owned()
+    template.split_once(':').map_or("0.8.0", |(_, tag)| tag).to_owned()
 }
 
 impl World {
@@ -51,6 +50,7 @@ impl World {
             Step::SetPeerUrl { .. } => self.cluster_id != Some(self.members[0].cluster),
             _ => true,
         };
+        seen.check_release(step);
         assert!(!seen.requests.is_paused, "{step:?} in a paused cluster");
         assert!(is_justified, "no evidence for {step:?}: {self:#?}");
     }
@@ -59,13 +59,16 @@ impl World {
     pub(crate) fn is_refused(&self, observed: &Observed) -> bool {
         let desired = tag(&self.wanted.template);
         let version = cluster_version(observed.claims.values());
-        let Some(refusal) = version.and_then(|version| refuse_version(&desired, version)) else {
+        let Some(refusal) = version.and_then(|data| self.running().refuse(&desired, data)) else {
             return false;
         };
         let used = self.claims.values().filter(|claim| claim.noted.is_some());
         let oldest = used.filter_map(|claim| claim.format.as_deref()).min();
-        let is_justified =
-            matches!((oldest, &*desired), (Some("0.2.0"), "0.1.0") | (Some(_), "0.9.0"));
+        let is_justified = match (oldest, &*desired) {
+            (Some("0.9.0"), "0.8.0") => true,
+            (Some(_), "1.5.0") | (Some("0.5.0"), "0.9.0") => !self.is_stopped(),
+            _ => false,
+        };
         assert!(is_justified, "no evidence for {refusal:?}: {self:#?}");
         true
     }
@@ -80,9 +83,9 @@ impl World {
             3 if self.has_quorum_without(ordinal) && self.corrupt_claim().is_none() => {
                 self.corrupt(ordinal)
             }
-            4 => self.wanted.template = "broken:0.2.0".to_owned(),
-            5 => self.wanted.template = "broken:0.9.0".to_owned(),
-            _ => self.wanted.template = format!("v{}:0.2.0", self.rng.u32(..1000)),
+            4 => self.wanted.template = "broken:0.9.0".to_owned(),
+            5 => self.wanted.template = "broken:1.5.0".to_owned(),
+            _ => self.wanted.template = format!("v{}:0.9.0", self.rng.u32(..1000)),
         }
     }
 

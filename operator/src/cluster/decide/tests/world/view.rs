@@ -95,6 +95,7 @@ impl World {
         }
         let wanted =
             DesiredMembers { is_refused: self.is_refused(&observed), ..self.wanted.clone() };
+        self.add_releases(&wanted, &mut observed);
         Seen {
             observed,
             bootstrap,
