@@ -83,7 +83,12 @@ impl RawClient {
 
     /// Lets the member send as much as it likes on a stream. The stream 0 stands for the connection.
     pub fn widen(&mut self, stream: u32) -> Result<()> {
-        self.send(WINDOW_UPDATE, 0, stream, &WIDE_WINDOW_BYTES.to_be_bytes())
+        self.return_window(stream, WIDE_WINDOW_BYTES)
+    }
+
+    /// Lets the member send `bytes` more on a stream.
+    pub fn return_window(&mut self, stream: u32, bytes: u32) -> Result<()> {
+        self.send(WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes())
     }
 
     /// Begins an RPC with one short message, and returns its stream. Only a watch stays open for more requests.

@@ -86,6 +86,7 @@ mod undo_checks;
 mod undo_near_quota;
 mod usage;
 mod web_pages;
+mod window_steps;
 mod writeback;
 
 use std::path::PathBuf;

@@ -19,9 +19,11 @@ use super::context::Context;
 use super::kv::header_revision;
 use super::request;
 use super::rows::renew_while_waiting;
-use crate::logic::mvcc::read::{CLIENT_STEP_BYTES_MAX, Pin, RangeRead, RangeSummary};
+use crate::logic::mvcc::read::{CLIENT_STEP_BYTES_MAX, Pin, RangeRead, RangeSummary, RowsSize};
 use crate::logic::mvcc::{Revision, Rows};
-use crate::member::net::{fit_read_turn, wait_for_unmeasured_read_turn};
+use crate::member::net::{
+    SMALL_BYTES_MAX, fit_read_turn, wait_for_read_turn, wait_for_unmeasured_read_turn,
+};
 use crate::telemetry::stages::{self, Stage, Stopwatch};
 
 /// A message is sent when it has this many bytes of rows.
@@ -69,13 +71,20 @@ pub(super) fn start(
     renew_while_waiting(&pin);
     let header = context.header(header_revision(&context, request.revision, &pin));
     let at = Revision::end_of(pin.revision());
-    let read = context.handle().view().range(request::query(&request), at, pin.clone());
+    let begin = || context.handle().view().range(request::query(&request), at, pin.clone());
+    let read = begin();
+    // A measurement walks the index a second time, which pays only if the range may have to wait behind large ones.
+    let measured = caller.account.must_ask_before_encoding().then(begin);
     context.count_reads(1);
     let (sender, messages) = mpsc::channel(MESSAGES_AHEAD);
     stages::describe(|| super::attributes::of_response(Some(header), None));
     let stopwatch = Stopwatch::current();
     let read = async move {
-        let sending = std::pin::pin!(send(&context, header, (read, pin), &sender));
+        let small_bytes = match measured {
+            Some(measured) => small_bytes(measured).await,
+            None => None,
+        };
+        let sending = std::pin::pin!(send(&context, header, (read, pin), small_bytes, &sender));
         if let Err(status) = stages::within(stopwatch.as_ref(), sending).await {
             // The receiver lives as long as this future.
             let _ = sender.send(Err(status)).await;
@@ -84,10 +93,24 @@ pub(super) fn start(
     Ok(RangeStream { read: Some(Box::pin(read)), messages })
 }
 
+/// Returns the bytes of all rows of a range, if they make a small response. The real read reports any error.
+async fn small_bytes(mut read: RangeRead) -> Option<usize> {
+    let mut size = RowsSize::default();
+    while !read.is_sorting() {
+        let is_complete = read.measure(&mut size).ok()?.is_some();
+        if is_complete || size.bytes > SMALL_BYTES_MAX {
+            return Some(size.bytes).filter(|bytes| *bytes <= SMALL_BYTES_MAX);
+        }
+        tokio::task::yield_now().await;
+    }
+    None
+}
+
 async fn send(
     context: &Context,
     header: ResponseHeader,
     (mut read, pin): (RangeRead, Arc<Pin>),
+    small_bytes: Option<usize>,
     messages: &mpsc::Sender<Message>,
 ) -> Result<(), Status> {
     // The last step of a chunk may end with a row of any size.
@@ -95,7 +118,10 @@ async fn send(
     loop {
         // A turn needs timers, which the simulator lacks.
         if context.has_threads() {
-            wait_for_unmeasured_read_turn(CHUNK_BYTES, bytes_max).await;
+            match small_bytes {
+                Some(bytes) => wait_for_read_turn(bytes, bytes).await,
+                None => wait_for_unmeasured_read_turn(CHUNK_BYTES, bytes_max).await,
+            }
         }
         let mut unsent = Unsent::default();
         let summary;

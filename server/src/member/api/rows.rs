@@ -19,11 +19,11 @@ use crate::logic::mvcc::read::{
     CLIENT_STEP_BYTES_MAX, Pin, RangeRead, RangeSummary, ReadError, RowsSize, STEP_KEYS_MAX, View,
 };
 use crate::logic::mvcc::{RangeQuery, Revision, Rows};
-use crate::member::net::{CallMemory, try_read_turn, wait_for_read_turn};
+use crate::member::net::{CallMemory, SMALL_BYTES_MAX, try_read_turn, wait_for_read_turn};
 use crate::telemetry::stages::{self, Stage};
 
 /// The most bytes of rows that a call reads before it replies.
-const EARLY_BYTES_MAX: usize = 64 << 10;
+const EARLY_BYTES_MAX: usize = SMALL_BYTES_MAX;
 /// A step of a measurement reads only the index. Eight such steps take about as long as one step that reads rows.
 const MEASURE_STEPS_PER_TURN: usize = if cfg!(test) { 2 } else { 8 };
 
@@ -37,6 +37,8 @@ pub(crate) struct LateRead {
     pub(crate) position: usize,
     /// The size of the rows that [`LateRead::next`] has not returned.
     pub(crate) size: RowsSize,
+    /// The bytes of all rows of the reply, up to the end of this operation.
+    reply_bytes: usize,
     /// `None` during a step, and after the last one.
     source: Option<Source>,
     pin: Arc<Pin>,
@@ -58,6 +60,7 @@ pub(super) struct RowReader<'a> {
     late: Option<&'a LateReads>,
     follows_write: bool,
     early_bytes: usize,
+    late_bytes: usize,
     position: usize,
 }
 
@@ -140,7 +143,7 @@ impl Context {
 impl<'a> RowReader<'a> {
     pub(super) fn for_read(context: &'a Context, caller: &'a Caller) -> Self {
         let late = caller.late_reads.as_ref();
-        Self { context, late, follows_write: false, early_bytes: 0, position: 0 }
+        Self { context, late, follows_write: false, early_bytes: 0, late_bytes: 0, position: 0 }
     }
 
     pub(super) fn for_write(context: &'a Context, caller: &'a Caller) -> Self {
@@ -258,9 +261,11 @@ impl<'a> RowReader<'a> {
                 renew_while_waiting(&pin);
             }
             let follows_write = self.follows_write;
+            self.late_bytes += size.bytes;
             reads.lock().push(LateRead {
                 position,
                 size,
+                reply_bytes: self.early_bytes + self.late_bytes,
                 source: Some(source),
                 pin,
                 follows_write,
@@ -309,7 +314,7 @@ impl LateRead {
     /// The client has read too slowly, and a compaction has removed the rows.
     pub(crate) async fn next(&mut self, context: &Context) -> Result<Vec<Bytes>, Status> {
         let piece_bytes = self.size.bytes.min(CLIENT_STEP_BYTES_MAX + self.size.row_bytes_max);
-        wait_for_read_turn(piece_bytes).await;
+        wait_for_read_turn(piece_bytes, self.reply_bytes).await;
         let _stage = stages::during(Stage::Read);
         while let Some(source) = self.source.take() {
             // The code for a compacted revision would tell the client that its write has failed.

@@ -4,10 +4,12 @@
 //! takes the turn at once afterwards. While memory is scarce, the pull gets a limit instead:
 //!
 //! ```text
-//! pull, with the limit for small responses     the hub withholds an event of 500 KB, and moves no cursor
+//! pull, with the limit for tiny responses      the hub withholds an event of 500 KB, and moves no cursor
 //! wait for a turn of 500 KB
 //! pull, with that limit                        the event; the turn now counts its value once for all streams
 //! ```
+//!
+//! A backlog of small events leaves in turns of at most 64 KiB, and so never waits behind the lists of other clients.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -15,7 +17,7 @@ use std::task::{Context, Poll, ready};
 use futures_util::future::BoxFuture;
 
 use crate::logic::watch::Responses;
-use crate::member::net::{Account, CallMemory, Turn};
+use crate::member::net::{Account, CallMemory, SMALL_BYTES_MAX, Turn};
 
 pub(super) struct Turns {
     memory: CallMemory,
@@ -51,9 +53,14 @@ impl Turns {
 
     /// Returns the limit for the next pull, if it has one.
     pub(super) fn pull_bytes_max(&self) -> Option<usize> {
-        let granted_bytes = if let Next::Granted { bytes, .. } = self.next { bytes } else { 0 };
-        let limit = || granted_bytes.saturating_add(self.account.small_bytes());
-        self.account.must_ask_before_encoding().then(limit)
+        let tiny_bytes = self.account.tiny_bytes();
+        match self.next {
+            Next::Granted { bytes, .. } if bytes <= SMALL_BYTES_MAX => {
+                Some(bytes.saturating_add(tiny_bytes).min(SMALL_BYTES_MAX))
+            }
+            Next::Granted { bytes, .. } => Some(bytes.saturating_add(tiny_bytes)),
+            _ => self.account.must_ask_before_encoding().then_some(tiny_bytes),
+        }
     }
 
     /// Begins to wait for a turn for the events that a pull has withheld.
@@ -75,18 +82,27 @@ impl Turns {
         self.next = Next::None;
     }
 
-    /// Puts the responses of a pull into a turn, unless they are small. A large revision that follows takes its own turns.
+    /// Puts the responses of a pull into a turn, unless they are tiny. A large revision that follows takes its own turns.
     ///
-    /// A pull that has withheld events is a part of a backlog, and so of a large response, however small each event is.
+    /// A pull that has withheld events is a part of a backlog, which could fill the socket, however tiny each event is.
     pub(super) fn begin_sending(&mut self, responses: &Responses, has_large_revision: bool) {
-        let is_small =
-            responses.len() <= self.account.small_bytes() && responses.withheld_bytes.is_none();
-        self.is_sending = has_large_revision || !is_small;
+        let is_tiny =
+            responses.len() <= self.account.tiny_bytes() && responses.withheld_bytes.is_none();
+        self.is_sending = has_large_revision || !is_tiny;
+        // The headers of a pull may exceed its limit, which must not make a small response large.
+        let pulled_bytes = responses.len().min(responses.bytes_max.unwrap_or(usize::MAX));
         let mut turn = match std::mem::take(&mut self.next) {
-            _ if is_small => return,
+            _ if is_tiny => return,
             Next::Granted { turn, .. } => turn,
-            Next::None | Next::Waiting { .. } => Turn::for_encoded(&self.account),
+            Next::None | Next::Waiting { .. } => Turn::for_encoded(&self.account, pulled_bytes),
         };
+        // Otherwise a backlog of tiny events would pass the queue with each pull. The withheld bytes may be many small
+        // events. If the next one is large, the next pull withholds it again, and the stream then asks for all of it.
+        if let Some(bytes) = responses.withheld_bytes
+            && self.account.must_ask_before_encoding()
+        {
+            self.ask(bytes.min(SMALL_BYTES_MAX));
+        }
         match self.memory.is_translated() {
             true => turn.fit(responses.len(), Vec::new()),
             false => turn.fit(responses.copied_len(), responses.shared_values()),

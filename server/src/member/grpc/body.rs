@@ -251,6 +251,7 @@ fn flow_of(method: usize) -> Flow {
     match METHODS[method] {
         (_, _, MethodKind::Unary) => Flow::Unary,
         (_, "LeaseKeepAlive", _) => Flow::Replies,
+        (_, "Snapshot", _) => Flow::Download,
         _ => Flow::Stream,
     }
 }

@@ -1,13 +1,13 @@
 //! The account of each connection, on which its memory counts for the budget of its listener.
 //!
-//! `budget` states the rule: large responses wait for their turn, and only stopped clients and callers that do not fit are
+//! `budget` states the rule: responses wait for their turn, and only stopped clients and callers that do not fit are
 //! closed. So a client that reads nothing neither ends the member nor keeps its memory from other clients.
 //!
 //! A connection with many bytes of proposals waits: the server reads nothing further from it until the log has taken
 //! some. So the requests of a client that only writes wait in its socket, and then in the client.
 //!
-//! `intake` counts the bytes that hyper holds. `call_memory` counts a request, and the rows of a small reply. A `turn` counts
-//! the pieces of a large reply, and `socket_memory` what waits in the kernel. All of these are estimates.
+//! `intake` counts the bytes that hyper holds. `call_memory` counts a request, and the rows of a tiny reply. A `turn` counts
+//! the pieces of any other reply, and `socket_memory` what waits in the kernel. All of these are estimates.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -314,13 +314,14 @@ impl Account {
     }
 
     /// Returns the largest response that needs no turn now.
-    pub(crate) fn small_bytes(&self) -> usize {
-        self.pressure().small_bytes()
+    pub(crate) fn tiny_bytes(&self) -> usize {
+        self.pressure().tiny_bytes()
     }
 
-    /// Returns whether a large response must get its turn before it is encoded. If not, it may take the turn afterwards.
+    /// Returns whether a response must learn its size and get its turn before it is encoded. If not, it may take the turn
+    /// afterwards, and need not care whether it is small.
     pub(crate) fn must_ask_before_encoding(&self) -> bool {
-        self.pressure().is_tight(Pool::Read)
+        self.pressure().is_tight(Pool::Read) || self.pressure().is_send_full()
     }
 
     pub(super) fn waiting_responses(&self) -> &WaitingResponses {
@@ -344,14 +345,19 @@ impl Account {
         self.owner.sent_bytes.load(Relaxed)
     }
 
-    /// Notes the responses that wait in the socket.
-    pub(super) fn note_backlog(&self, backlog: Backlog) {
+    /// Notes the responses that wait in the socket. The measurement before this one is `interval` old.
+    pub(super) fn note_backlog(&self, backlog: Backlog, interval: Duration) {
         let Owner { flags, is_backed_up, drained, .. } = &*self.owner;
         let taken_bytes = self.sent_bytes().saturating_sub(backlog.queued_bytes as u64);
         flags.taken_bytes.store(taken_bytes, Relaxed);
         // A few bytes are always on their way over a far link. Many unacknowledged bytes may also mean a dead host.
         let has_waiting_bytes = backlog.unsent_bytes > 0 || backlog.queued_bytes >= BACKLOG_BYTES;
-        flags.has_backlog.store(backlog.is_write_blocked || has_waiting_bytes, Relaxed);
+        let has_backlog = backlog.is_write_blocked || has_waiting_bytes;
+        if flags.has_backlog.swap(has_backlog, Relaxed) && !has_backlog {
+            // The client may have emptied the socket right after the last measurement, and waited since. A busy member
+            // measures seconds late, and would otherwise take its own delay for a slow client.
+            flags.outdated_ms.fetch_add(interval.as_millis() as u64, Relaxed);
+        }
 
         let is_full = backlog.is_write_blocked
             || self.pressure().is_backed_up(backlog.unsent_bytes, backlog.queued_bytes);
@@ -478,13 +484,13 @@ impl Account {
         keep_with(message, self.hold(Amount { bytes, requests: 1, ..Amount::default() }))
     }
 
-    /// Returns a small piece of a reply for hyper, which is on the account until it is sent.
+    /// Returns a tiny piece of a reply for hyper, which is on the account until it is sent.
     pub(crate) fn hold_piece(&self, piece: Bytes, is_unary: bool) -> Bytes {
         let held = self.hold_ready(piece.len(), is_unary);
         keep_with(piece, held)
     }
 
-    /// Returns a slice of a large reply for hyper, which keeps its turn until it is sent.
+    /// Returns a slice of a reply for hyper, which keeps its turn until it is sent.
     pub(super) fn hold_slice(&self, slice: Bytes, is_unary: bool, turn: Turn) -> Bytes {
         keep_with(slice, (self.hold_ready(0, is_unary), turn))
     }
@@ -575,7 +581,7 @@ mod tests {
         let clients = [(); 100].map(|()| memory.open("a"));
         let are_tight_with = |value: &dyn Fn() -> Bytes| {
             let turns = clients.iter().map(|(open, _)| {
-                let mut turn = Turn::for_encoded(&open.account());
+                let mut turn = Turn::for_encoded(&open.account(), 1 << 20);
                 turn.fit(100, vec![value()]);
                 turn
             });

@@ -5,7 +5,7 @@
 //! - `acceptor` runs the TLS handshake, with the files that `tls` keeps current.
 //! - `connection_limit` keeps file descriptors free for the data.
 //! - `client_memory` and `call_memory` count the memory that callers take, and `budget` bounds it, by default within the free
-//!   memory. `turn` lets large responses wait for it, and `outflow` passes them on as their sockets have room.
+//!   memory. `turn` lets responses wait for it, and `outflow` passes them on as their sockets have room.
 //! - `intake` adds the memory of hyper, which `meter` estimates. `socket_memory` adds the kernel's buffers.
 //! - `client_stream` lets requests wait whose client does not read. `presence` finds out whether a client still waits.
 //! - `frames` and `authority` repair what h2 would refuse. `outbox` merges small writes.
@@ -34,6 +34,7 @@ mod tls;
 mod turn;
 
 pub(crate) use acceptor::{Acceptor, Decrypted, caller_ip};
+pub(crate) use budget::SMALL_BYTES_MAX;
 pub(crate) use call_memory::CallMemory;
 pub use client_memory::{Account, ClientMemory, OpenAccount};
 pub(crate) use client_memory::{CALLS_MAX, Held, STRANGER_BYTES_MAX};

@@ -1,8 +1,8 @@
 //! Passes the pieces of one response to hyper, no faster than the budget has room for them in the socket.
 //!
 //! ```text
-//! piece --+-- small ---------------------------------------------------------------+--> hyper --> socket
-//!         `-- large --> wait for the own socket --> turn to send --> one slice ----'
+//! piece --+-- tiny ----------------------------------------------------------------+--> hyper --> socket
+//!         `-- other --> wait for the own socket --> turn to send --> one slice ----'
 //! ```
 //!
 //! While the send pool is not tight, nothing waits here. Otherwise hyper and the kernel would buffer about 450 KiB for each slow
@@ -31,6 +31,8 @@ pub(crate) enum Flow {
     Replies,
     /// Any number of messages.
     Stream,
+    /// One large response in many small messages, as for a backup.
+    Download,
 }
 
 pub(crate) struct Outflow {
@@ -41,7 +43,8 @@ pub(crate) struct Outflow {
     may_split: bool,
     /// The part of the current piece that hyper has not got.
     rest: Bytes,
-    is_large: bool,
+    /// The pool in which the slices of that piece take their turns. `None` for a tiny piece.
+    pool: Option<Pool>,
     /// The next piece must wait for the socket, if the send pool is tight.
     has_sent: bool,
     /// A wait for the socket, and then for the turn of the next slice, if there is one.
@@ -53,16 +56,7 @@ impl Outflow {
     pub(crate) fn new(memory: CallMemory, flow: Flow, may_split: bool) -> Self {
         let account = memory.account();
         let rest = Bytes::new();
-        Self {
-            memory,
-            account,
-            flow,
-            may_split,
-            rest,
-            is_large: false,
-            has_sent: false,
-            wait: None,
-        }
+        Self { memory, account, flow, may_split, rest, pool: None, has_sent: false, wait: None }
     }
 
     /// Returns the bytes of the current piece that [`Outflow::poll_slice`] has not returned.
@@ -74,11 +68,14 @@ impl Outflow {
     pub(crate) fn push(&mut self, mut piece: Bytes) {
         assert!(self.rest.is_empty(), "a piece follows the last slice of the one before");
         let turn = self.memory.turn();
-        let is_oversized = self.flow != Flow::Replies && piece.len() > self.account.small_bytes();
-        self.is_large = turn.is_some() || is_oversized;
+        let is_oversized = self.flow != Flow::Replies && piece.len() > self.account.tiny_bytes();
+        let read_pool = turn.as_ref().map(|turn| turn.pool);
+        let response_bytes = if self.flow == Flow::Download { usize::MAX } else { piece.len() };
+        let pool_by_size = is_oversized.then(|| Pool::to_read(response_bytes));
+        self.pool = read_pool.or(pool_by_size).map(Pool::sending);
         // A piece that must not be split may have been collected in many turns, so its last turn does not cover it.
         let is_covered = turn.is_some() && self.may_split;
-        if self.is_large && !is_covered {
+        if self.pool.is_some() && !is_covered {
             let held = self.account.hold_bytes(piece.len());
             piece = keep_with(piece, held);
         }
@@ -102,14 +99,15 @@ impl Outflow {
                     return Poll::Ready(None);
                 }
                 self.wait = Some(wait_for_socket(self.account.clone()).map(|()| None).boxed());
-            } else if !self.is_large {
-                self.has_sent = self.flow == Flow::Stream;
+            } else if let Some(pool) = self.pool {
+                if !is_tight && let Some(slice) = self.try_slice(pool) {
+                    return Poll::Ready(Some(slice));
+                }
+                self.wait = Some(self.wait_for_slice(pool));
+            } else {
+                self.has_sent = matches!(self.flow, Flow::Stream | Flow::Download);
                 let piece = std::mem::take(&mut self.rest);
                 return Poll::Ready(Some(self.account.hold_piece(piece, self.is_unary())));
-            } else if let Some(slice) = self.try_slice(is_tight) {
-                return Poll::Ready(Some(slice));
-            } else {
-                self.wait = Some(self.wait_for_slice());
             }
         }
     }
@@ -118,16 +116,13 @@ impl Outflow {
         self.flow == Flow::Unary
     }
 
-    fn try_slice(&mut self, is_tight: bool) -> Option<Bytes> {
-        if is_tight {
-            return None;
-        }
+    fn try_slice(&mut self, pool: Pool) -> Option<Bytes> {
         let bytes = self.rest.len().min(self.account.pressure().slice_bytes());
-        let turn = Turn::try_take(&self.account, Pool::Send, bytes)?;
+        let turn = Turn::try_take(&self.account, pool, bytes)?;
         Some(self.slice(bytes, turn))
     }
 
-    fn wait_for_slice(&self) -> BoxFuture<'static, Option<Turn>> {
+    fn wait_for_slice(&self, pool: Pool) -> BoxFuture<'static, Option<Turn>> {
         /// The most that the socket and the write buffers take of one piece.
         const BUFFERED_BYTES_MAX: usize = 512 << 10;
         let bytes_max = if self.may_split { BACKLOG_BYTES } else { BUFFERED_BYTES_MAX };
@@ -135,7 +130,7 @@ impl Outflow {
         let memory = self.memory.clone();
         Box::pin(async move {
             wait_for_socket(memory.account()).await;
-            Some(Turn::wait(&memory, Pool::Send, bytes).await)
+            Some(Turn::wait(&memory, pool, bytes).await)
         })
     }
 

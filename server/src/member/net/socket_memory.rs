@@ -84,6 +84,7 @@ impl SocketMemory {
         let mut held = account.hold_bytes(0);
         let mut pause = PAUSE_MIN;
         let mut queues = Queues::default();
+        let mut measured_at = Instant::now();
         loop {
             // Even the first measurement can find bytes, which have arrived before the connection was accepted.
             let before = std::mem::replace(&mut queues, self.measure());
@@ -92,7 +93,8 @@ impl SocketMemory {
             }
             held.set_socket(queues.receive_bytes, queues.send_bytes);
             let backlog = self.backlog(queues);
-            account.note_backlog(backlog);
+            let previous_at = std::mem::replace(&mut measured_at, Instant::now());
+            account.note_backlog(backlog, measured_at - previous_at);
 
             let traffic_bytes = intake.traffic_bytes();
             let has_traffic = || intake.traffic_bytes() - traffic_bytes >= STEP_BYTES as u64;

@@ -1,6 +1,6 @@
-//! Lets a large response wait for its turn. `budget::turns` decides, and this module waits.
+//! Lets a response wait for its turn. `budget::turns` decides, and this module waits.
 //!
-//! A call has at most one *current* turn in the read pool, for the piece that it is reading. `outflow` keeps that turn
+//! A call has at most one *current* turn in a read pool, for the piece that it is reading. `outflow` keeps that turn
 //! until the client has the piece, while the call goes on to wait for its next turn.
 
 use std::convert::Infallible;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, Notify, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
-use super::budget::{Admission, Pool, SharedValue};
+use super::budget::{Admission, Pool, SMALL_BYTES_MAX, SharedValue};
 use super::{Account, CallMemory};
 
 /// The bytes that the lists of one connection read ahead of their client, even if the budget has room for more.
@@ -24,7 +24,7 @@ pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// Memory that is reserved for a response, until this is dropped.
 pub(crate) struct Turn {
     account: Account,
-    pool: Pool,
+    pub(super) pool: Pool,
     number: u64,
     /// The values that count once for all turns. The budget knows them by their addresses, so they must outlive the turn.
     shared: Vec<Bytes>,
@@ -36,7 +36,7 @@ pub(crate) struct Turn {
 pub(super) struct WaitingResponses {
     read_ahead: Arc<Semaphore>,
     /// For each pool, only the holder of the lock is in the budget's queue. The others wait in the order of their arrival.
-    first: [Mutex<()>; 2],
+    first: [Mutex<()>; Pool::COUNT],
     turn_ended: Notify,
 }
 
@@ -61,15 +61,16 @@ impl Turn {
         Some(Self::new(account, pool, number))
     }
 
-    /// Returns a turn for a response that is encoded already. Call [`Turn::fit`] before the task yields.
-    pub(crate) fn for_encoded(account: &Account) -> Self {
-        let number = account.with_budget(|budget, id| budget.force_turn(id, Pool::Read, 0));
-        Self::new(account, Pool::Read, number)
+    /// Returns a turn for a response of `bytes` that is encoded already. Call [`Turn::fit`] before the task yields.
+    pub(crate) fn for_encoded(account: &Account, bytes: usize) -> Self {
+        let pool = Pool::to_read(bytes);
+        let number = account.with_budget(|budget, id| budget.force_turn(id, pool, 0));
+        Self::new(account, pool, number)
     }
 
-    /// Waits until the call may read and encode `bytes`.
+    /// Waits until the call may read and encode a response of `bytes`.
     pub(crate) async fn to_read(memory: CallMemory, bytes: usize) -> Self {
-        Self::wait(&memory, Pool::Read, bytes).await
+        Self::wait(&memory, Pool::to_read(bytes), bytes).await
     }
 
     /// Waits for a turn. The member is the cause of that wait, so the call's pins stay as if the client were reading.
@@ -113,7 +114,9 @@ impl Turn {
     }
 
     fn count(&self, own_bytes: usize, shared: Vec<SharedValue>) {
-        self.account.with_budget(|budget, id| budget.fit_turn(id, self.number, own_bytes, shared));
+        self.account.with_budget(|budget, id| {
+            budget.fit_turn(id, self.pool, self.number, own_bytes, shared)
+        });
     }
 }
 
@@ -140,22 +143,27 @@ async fn renewing_pins<T>(memory: &CallMemory, wait: impl Future<Output = T>) ->
     }
 }
 
-/// Waits until the current call may read `bytes` for the next piece of its reply.
+/// Waits until the current call may read `bytes` for the next piece of a reply of `reply_bytes`.
 ///
-/// A small piece waits only for its own socket, so a get never queues behind the lists of its connection or of others.
-pub(crate) async fn wait_for_read_turn(bytes: usize) {
+/// A small reply never queues behind the lists of its connection or of others. A tiny piece waits only for its own socket.
+pub(crate) async fn wait_for_read_turn(bytes: usize, reply_bytes: usize) {
     let memory = CallMemory::current();
     let account = memory.account();
-    if bytes > account.small_bytes() {
+    let needs_turn = bytes > account.tiny_bytes();
+    if needs_turn && reply_bytes > SMALL_BYTES_MAX {
         return wait_for_unmeasured_read_turn(bytes, bytes).await;
     }
     memory.set_turn(None);
     if account.is_held_back() {
         account.socket_drained().await;
     }
+    if needs_turn {
+        let turn = Turn::wait(&memory, Pool::SmallRead, bytes).await;
+        memory.set_turn(Some(Arc::new(turn)));
+    }
 }
 
-/// As [`wait_for_read_turn`], for a piece that usually has `usual_bytes`, and at most `bytes_max`. Call [`fit_read_turn`] after
+/// As [`wait_for_read_turn`], for a piece of a large reply that usually has `usual_bytes`, and at most `bytes_max`. Call [`fit_read_turn`] after
 /// the read.
 pub(crate) async fn wait_for_unmeasured_read_turn(usual_bytes: usize, bytes_max: usize) {
     let memory = CallMemory::current();
@@ -186,13 +194,14 @@ pub(crate) fn fit_read_turn(bytes: usize) {
 pub(crate) fn try_read_turn(bytes: usize) -> bool {
     // A client that pipelines small reads would otherwise fill its socket with them.
     let needs_no_turn =
-        |account: &Account| bytes <= account.small_bytes() && !account.is_held_back();
+        |account: &Account| bytes <= account.tiny_bytes() && !account.is_held_back();
     if CallMemory::with_current_account(needs_no_turn) {
         return true;
     }
     let memory = CallMemory::current();
     let account = memory.account();
-    let turn = (!account.is_held_back()).then(|| Turn::try_take(&account, Pool::Read, bytes));
+    let pool = Pool::to_read(bytes);
+    let turn = (!account.is_held_back()).then(|| Turn::try_take(&account, pool, bytes));
     let Some(turn) = turn.flatten() else { return false };
     memory.set_turn(Some(Arc::new(turn)));
     true

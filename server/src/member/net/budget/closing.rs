@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::{Budget, Connection, Pool, TABLE_BYTES};
 
 /// Differences of size below this say nothing about a caller: a new client is larger than a silent stranger.
-const SMALL_BYTES_MAX: usize = 128 << 10;
+const NEGLIGIBLE_BYTES: usize = 128 << 10;
 
 /// The groups of connections, beginning with those whose clients lose least by a reconnect.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,7 +50,7 @@ impl Evicted {
             return false;
         }
         let growth_bytes = connection.held.bytes.saturating_sub(connection.calm_bytes);
-        let harmless_bytes = (self.victim_bytes / 2).min(bytes_max / 8).max(SMALL_BYTES_MAX);
+        let harmless_bytes = (self.victim_bytes / 2).min(bytes_max / 8).max(NEGLIGIBLE_BYTES);
         growth_bytes > harmless_bytes && !connection.flags.has_credential.load(Relaxed)
     }
 }
@@ -72,18 +72,18 @@ impl Connection {
 
     /// Returns the bytes of the connection in a pool. A value that it shares with other connections counts in full.
     fn pool_bytes(&self, pool: Pool) -> usize {
-        let socket_bytes = if pool == Pool::Send { self.turns.socket_bytes } else { 0 };
+        let socket_bytes = if pool == self.turns.socket_pool { self.turns.socket_bytes } else { 0 };
         self.turns.bytes(pool) + socket_bytes
     }
 
     fn all_bytes(&self) -> usize {
-        self.own_bytes() + self.pool_bytes(Pool::Read) + self.pool_bytes(Pool::Send)
+        self.own_bytes() + Pool::ALL.into_iter().map(|pool| self.pool_bytes(pool)).sum::<usize>()
     }
 
     /// Orders connections so that the greatest is closed first.
     fn rank(&self, now_ms: u64, usual_bytes: usize) -> impl Ord {
         let stuck_longest = self.has_stopped(now_ms).then_some(Reverse(self.pace.stuck_since_ms));
-        let small_bytes = if self.held.requests == 0 { SMALL_BYTES_MAX } else { usual_bytes };
+        let small_bytes = if self.held.requests == 0 { NEGLIGIBLE_BYTES } else { usual_bytes };
         (stuck_longest, self.own_bytes().max(small_bytes), Reverse(self.used_at))
     }
 }

@@ -8,8 +8,8 @@
 //!
 //! - Connections, watchers and requests have arrived before the member can count them. They cannot wait, so if they
 //!   exceed the budget, `closing` chooses a connection to close.
-//! - Responses are the member's own work, so they can wait. A large response takes a *turn*, which reserves its
-//!   memory beforehand. `turns` shares the room that the first kind leaves.
+//! - Responses are the member's own work, so they can wait. A response takes a *turn*, which reserves its
+//!   memory beforehand. `pools` divides the room that the first kind leaves, and `turns` shares each pool.
 //!
 //! A client that does not read would keep its turns for ever. `pace` tells such a *stopped* client from a slow one, and
 //! `closing` closes it once other clients wait for its memory. `express` lets ordinary clients pass a flood of them.
@@ -19,8 +19,8 @@
 //!
 //! # Sizes
 //!
-//! A response is small up to 64 KiB. That limit falls, to no less than 2 KiB, when thousands of
-//! open RPCs share a small budget. A backlog of many small events counts as a large response.
+//! A response of up to 64 KiB is *small*, and never waits for a large one of another connection. It is also *tiny*, and
+//! needs no turn, if each open RPC could have such a response at once. That always holds up to 2 KiB.
 //!
 //! A list takes a turn for each piece of about 256 KiB, so a list of any size works. A value that
 //! many gRPC watchers receive counts once, whereas the JSON gateway encodes a copy for each
@@ -34,6 +34,7 @@ mod express;
 #[cfg(test)]
 mod model;
 mod pace;
+mod pools;
 #[cfg(test)]
 mod tests;
 mod turns;
@@ -46,7 +47,9 @@ use tokio::sync::oneshot;
 
 use closing::Evicted;
 use pace::Pace;
-pub(super) use turns::{Admission, BACKLOG_BYTES, Pool, Pressure, SharedValue};
+pub(crate) use pools::SMALL_BYTES_MAX;
+pub(super) use pools::{BACKLOG_BYTES, Pool, Pressure};
+pub(super) use turns::{Admission, SharedValue};
 use turns::{ConnectionTurns, Pools};
 
 /// h2 keeps its tables at their largest size. This is their size for one request, or for one piece of a reply.
@@ -95,6 +98,8 @@ pub(super) struct Flags {
     pub(super) taken_bytes: AtomicU64,
     /// Responses wait in the socket, or before a full socket.
     pub(super) has_backlog: AtomicBool,
+    /// The time since the last tick for which `has_backlog` may have been outdated, because the client had emptied the socket.
+    pub(super) outdated_ms: AtomicU64,
     /// The proposals that wait for earlier ones of this connection. Meanwhile the member does not read the connection.
     pub(super) waiting_proposals: AtomicUsize,
 }
@@ -102,9 +107,9 @@ pub(super) struct Flags {
 /// Memory on one account, except for turns.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Amount {
-    /// Memory that cannot wait for a turn: connections, requests, watchers and small responses.
+    /// Memory that cannot wait for a turn: connections, requests, watchers and tiny responses.
     pub(super) bytes: usize,
-    /// Responses in the socket and in the write buffers before it. They count for [`Pool::Send`] if they have had a turn.
+    /// Responses in the socket and in the write buffers before it. They count for a send pool if they have had a turn.
     pub(super) socket_bytes: usize,
     /// Open requests, and pieces of replies that wait for the client.
     pub(super) requests: usize,
@@ -193,12 +198,8 @@ impl Budget {
     }
 
     /// Returns the bytes that must fit into the budget.
-    ///
-    /// A single row can be larger than a small budget, and must still be sent. Such a turn makes other responses wait,
-    /// but it counts here with at most its pool's share, so that it closes no connection.
     fn used_bytes(&self) -> usize {
-        let read_bytes = self.pools.bytes(Pool::Read).min(Pool::Read.share_of(self.bytes_max));
-        self.bytes + read_bytes + self.pools.bytes(Pool::Send)
+        self.bytes + self.response_bytes()
     }
 
     /// Adapts an elastic budget before the connections take `bytes` more. No refusal rests on an outdated limit.
@@ -232,7 +233,7 @@ impl Budget {
     fn fit_free_memory(&mut self) {
         let assured_bytes = self.assured_bytes();
         // Turns are left out, because they reserve memory that may still be free, and would then count twice.
-        let filled_bytes = self.bytes + self.pools.socket_bytes;
+        let filled_bytes = self.bytes + self.pools.socket_bytes.iter().sum::<usize>();
         let Some(elastic) = &mut self.elastic else { return };
         elastic.unmeasured_bytes = 0;
         let reserve_bytes = elastic.limit_bytes / 8;
@@ -256,7 +257,11 @@ impl Budget {
         for connection in self.connections.values_mut() {
             let is_ready = connection.has_ready_bytes();
             connection.pace.observe(self.now_ms, elapsed_ms, connection.taken_bytes(), is_ready);
+            connection.pace.refund(connection.flags.outdated_ms.swap(0, Relaxed));
             is_sending |= is_ready;
+        }
+        for pool in Pool::READING {
+            self.measure_lanes(pool);
         }
         for pool in Pool::ALL {
             self.close_stopped(pool);

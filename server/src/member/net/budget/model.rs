@@ -1,12 +1,15 @@
 //! A seeded model of clients that watch, list and write, and that read at random speeds, stop and resume.
 //!
-//! The model keeps its own count of the memory that responses really take, and expects three things of the budget:
+//! The model keeps its own count of the memory that responses really take, and expects these things of the budget:
 //!
 //! - That memory stays within the limit.
 //! - No client is closed unless it has lately been below the speed that the manual promises to be enough.
+//! - Clients that have taken nothing for a minute keep no memory that others wait for.
 //! - Each client that is not closed gets all of its responses.
+//! - Small responses do not wait for large ones.
 //!
-//! A client follows the steps of `turn` and `outflow`, and its socket follows those of the kernel.
+//! A client follows the steps of `turn` and `outflow`, and its socket follows those of the kernel. Some clients read their
+//! socket slowly. The others read it at once, as gRPC libraries do, and return their HTTP/2 window in large steps.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -21,6 +24,9 @@ const DEADLINE_MS: u64 = 3_600_000;
 const ENOUGH_BYTES_PER_SECOND: usize = 32_000;
 /// A client that has resumed may still be closed until its socket has shown that.
 const RESUMED_MS: u64 = 5_000;
+/// The manual promises that a stopped client is closed within this time.
+const STOPPED_MS_MAX: u64 = 60_000;
+const MIB: usize = 1 << 20;
 const CONNECTION_BYTES: usize = 31 << 10;
 const PIECE_BYTES: usize = 256 << 10;
 /// The kernel takes so many unsent bytes, and the write buffers before a full socket take the rest.
@@ -31,6 +37,8 @@ const BLOCKED_BYTES: usize = 144 << 10;
 #[derive(Clone, Copy)]
 struct Piece {
     bytes: usize,
+    /// Depends on the size of the whole response.
+    pool: Pool,
     /// Set for an event, whose value all watchers share.
     event: Option<usize>,
 }
@@ -55,12 +63,22 @@ struct Slice {
     is_last: bool,
 }
 
-/// The way in which a client reads its socket.
+/// The HTTP/2 window of a gRPC library.
+struct Window {
+    /// The bytes that the member may send.
+    open_bytes: usize,
+    /// The bytes that the library has, and the application has not consumed.
+    buffered_bytes: usize,
+}
+
+/// The way in which a client reads.
 struct Reader {
     bytes_per_second: usize,
     /// The client's window opens only after it has read so many bytes.
     window_step_bytes: usize,
     read_bytes: usize,
+    /// `None` if only the window of TCP holds the member back.
+    window: Option<Window>,
     /// The times at which the client stops reading, and resumes.
     pause: std::ops::Range<u64>,
 }
@@ -78,6 +96,8 @@ struct Client {
     socket_bytes: usize,
     /// A request that the member holds for one step.
     request_bytes: usize,
+    /// The last time at which the client took any bytes, or had none to take.
+    moved_ms: u64,
 }
 
 struct Model {
@@ -89,41 +109,98 @@ struct Model {
     now_ms: u64,
 }
 
-impl Client {
-    fn new(budget: &mut Budget, random: &mut Rng) -> Self {
-        let flags = Arc::new(Flags::default());
-        flags.has_credential.store(random.bool(), Relaxed);
+impl Piece {
+    /// Returns the pieces of a list.
+    fn of_list(bytes: usize, count: usize) -> impl Iterator<Item = Self> {
+        std::iter::repeat_n(Self { bytes, pool: Pool::to_read(bytes * count), event: None }, count)
+    }
+
+    fn of_event(bytes: usize, now_ms: u64) -> Self {
+        Self { bytes, pool: Pool::to_read(bytes), event: Some(now_ms as usize) }
+    }
+}
+
+impl Reader {
+    fn of_socket(bytes_per_second: usize, window_step_bytes: usize) -> Self {
+        Self { bytes_per_second, window_step_bytes, read_bytes: 0, window: None, pause: 0..0 }
+    }
+
+    /// Returns a library that returns its window in so many `parts`.
+    fn of_library(bytes_per_second: usize, window_bytes: usize, parts: usize) -> Self {
+        let window = Some(Window { open_bytes: window_bytes, buffered_bytes: 0 });
+        Self { window, ..Self::of_socket(bytes_per_second, window_bytes / parts) }
+    }
+
+    fn random(random: &mut Rng) -> Self {
         let bytes_per_second = match random.u8(0..10) {
             0 => random.usize(100..10_000),
             1..4 => ENOUGH_BYTES_PER_SECOND,
             _ => ENOUGH_BYTES_PER_SECOND << random.u32(1..9),
         };
+        let reader = match random.u8(0..6) {
+            // gRPC for Java, and for Go.
+            0 => Self::of_library(bytes_per_second, MIB, 2),
+            1 => Self::of_library(bytes_per_second, 1 << random.u32(16..23), 4),
+            _ => Self::of_socket(bytes_per_second, 1 << random.u32(10..18)),
+        };
         let stops_ms = random.u64(0..10_000);
         let pause_ms = if random.u8(0..3) == 0 { random.u64(1000..600_000) } else { 0 };
+        Self { pause: stops_ms..stops_ms + pause_ms, ..reader }
+    }
+
+    fn may_be_closed(&self, now_ms: u64) -> bool {
+        // A library shows that its application has resumed only with its next step.
+        let step_ms = (self.window_step_bytes * 1000 / self.bytes_per_second) as u64;
+        let shown_ms = self.pause.end + RESUMED_MS + self.window.as_ref().map_or(0, |_| step_ms);
+        let has_paused = !self.pause.is_empty() && (self.pause.start..shown_ms).contains(&now_ms);
+        has_paused || self.bytes_per_second < ENOUGH_BYTES_PER_SECOND
+    }
+
+    fn open_bytes(&self) -> usize {
+        self.window.as_ref().map_or(usize::MAX, |window| window.open_bytes)
+    }
+
+    /// Reads for one step, and returns the bytes that leave a socket with `socket_bytes`.
+    fn read(&mut self, now_ms: u64, socket_bytes: usize) -> usize {
+        let is_paused = self.pause.contains(&now_ms);
+        let wanted_bytes =
+            if is_paused { 0 } else { self.bytes_per_second * STEP_MS as usize / 1000 };
+        if let Some(window) = &mut self.window {
+            let consumed_bytes = wanted_bytes.min(window.buffered_bytes + socket_bytes);
+            window.buffered_bytes = window.buffered_bytes + socket_bytes - consumed_bytes;
+            self.read_bytes += consumed_bytes;
+            if self.read_bytes >= self.window_step_bytes {
+                window.open_bytes += std::mem::take(&mut self.read_bytes);
+            }
+            return socket_bytes;
+        }
+        self.read_bytes += wanted_bytes;
+        if is_paused || self.read_bytes < self.window_step_bytes.min(socket_bytes.max(1) * 8) {
+            return 0;
+        }
+        let taken_bytes = self.read_bytes.min(socket_bytes);
+        self.read_bytes = (self.read_bytes - taken_bytes).min(self.window_step_bytes);
+        taken_bytes
+    }
+}
+
+impl Client {
+    fn new(budget: &mut Budget, reader: Reader, is_watcher: bool) -> Self {
+        let flags = Arc::new(Flags::default());
         Self {
             id: budget.open(Arc::clone(&flags), oneshot::channel().0),
             flags,
             held: Amount::default(),
-            is_watcher: random.bool(),
-            reader: Reader {
-                bytes_per_second,
-                window_step_bytes: 1 << random.u32(10..18),
-                read_bytes: 0,
-                pause: stops_ms..stops_ms + pause_ms,
-            },
+            is_watcher,
+            reader,
             unread: VecDeque::new(),
             wait: None,
             sending: None,
             slice: None,
             socket_bytes: 0,
             request_bytes: 0,
+            moved_ms: 0,
         }
-    }
-
-    fn may_be_closed(&self, now_ms: u64) -> bool {
-        let has_paused = !self.reader.pause.is_empty()
-            && (self.reader.pause.start..self.reader.pause.end + RESUMED_MS).contains(&now_ms);
-        has_paused || self.reader.bytes_per_second < ENOUGH_BYTES_PER_SECOND
     }
 
     fn is_done(&self) -> bool {
@@ -149,13 +226,14 @@ impl Client {
     /// Reads and encodes the next piece, if it may.
     fn produce(&mut self, budget: &mut Budget, takes_turns: bool) -> Option<Sending> {
         let piece = *self.unread.front()?;
-        let needs_turn = piece.bytes > budget.pressure.small_bytes() || self.wait.is_some();
+        let needs_turn = piece.bytes > budget.pressure.tiny_bytes() || self.wait.is_some();
         let turn = match takes_turns && needs_turn {
-            true => Some(self.poll_turn(budget, Pool::Read, piece.bytes)?),
+            true => Some(self.poll_turn(budget, piece.pool, piece.bytes)?),
             false => None,
         };
         if let Some((turn, address)) = turn.zip(piece.event) {
-            budget.fit_turn(self.id, turn, 0, vec![SharedValue { address, bytes: piece.bytes }]);
+            let value = SharedValue { address, bytes: piece.bytes };
+            budget.fit_turn(self.id, piece.pool, turn, 0, vec![value]);
         }
         self.unread.pop_front();
         Some(Sending { piece, turn, unsent_bytes: piece.bytes })
@@ -178,7 +256,8 @@ impl Client {
             let has_waited = self.wait.is_some();
             bytes =
                 bytes.min(if has_waited { BACKLOG_BYTES } else { budget.pressure.slice_bytes() });
-            turn = Some(self.poll_turn(budget, Pool::Send, bytes)?);
+            let pool = self.sending.as_ref()?.piece.pool.sending();
+            turn = Some(self.poll_turn(budget, pool, bytes)?);
         }
         let sending = self.sending.as_mut()?;
         sending.unsent_bytes -= bytes;
@@ -191,35 +270,35 @@ impl Client {
             if self.slice.is_none() {
                 self.slice = self.hand_over(budget, takes_turns);
             }
-            let Some(slice) = &mut self.slice else { return };
-            let written_bytes = slice.bytes.min(SOCKET_BYTES - self.socket_bytes);
+            let (Some(slice), Some(sending)) = (&mut self.slice, &self.sending) else { return };
+            let pool = sending.piece.pool;
+            let room_bytes = self.reader.open_bytes().min(SOCKET_BYTES - self.socket_bytes);
+            let written_bytes = slice.bytes.min(room_bytes);
+            if let Some(window) = &mut self.reader.window {
+                window.open_bytes -= written_bytes;
+            }
             slice.bytes -= written_bytes;
             self.socket_bytes += written_bytes;
             let Some(sent) = self.slice.take_if(|slice| slice.bytes == 0) else { return };
             let piece_turn = self.sending.take_if(|_| sent.is_last).and_then(|piece| piece.turn);
-            sent.turn.into_iter().for_each(|turn| budget.end_turn(self.id, Pool::Send, turn));
-            piece_turn.into_iter().for_each(|turn| budget.end_turn(self.id, Pool::Read, turn));
+            sent.turn.into_iter().for_each(|turn| budget.end_turn(self.id, pool.sending(), turn));
+            piece_turn.into_iter().for_each(|turn| budget.end_turn(self.id, pool, turn));
             self.report(budget);
         }
     }
 
     fn read(&mut self, now_ms: u64) {
-        if self.reader.pause.contains(&now_ms) {
-            return;
+        let taken_bytes = self.reader.read(now_ms, self.socket_bytes);
+        if taken_bytes > 0 || (self.socket_bytes == 0 && self.slice.is_none()) {
+            self.moved_ms = now_ms;
         }
-        self.reader.read_bytes += self.reader.bytes_per_second * STEP_MS as usize / 1000;
-        if self.reader.read_bytes >= self.reader.window_step_bytes.min(self.socket_bytes.max(1) * 8)
-        {
-            let taken_bytes = self.reader.read_bytes.min(self.socket_bytes);
-            self.socket_bytes -= taken_bytes;
-            self.reader.read_bytes =
-                (self.reader.read_bytes - taken_bytes).min(self.reader.window_step_bytes);
-            self.flags.taken_bytes.fetch_add(taken_bytes as u64, Relaxed);
-        }
+        self.socket_bytes -= taken_bytes;
+        self.flags.taken_bytes.fetch_add(taken_bytes as u64, Relaxed);
     }
 
     fn buffered_bytes(&self) -> usize {
-        self.socket_bytes + if self.slice.is_some() { BLOCKED_BYTES } else { 0 }
+        let is_write_blocked = self.slice.is_some() && self.reader.open_bytes() > 0;
+        self.socket_bytes + if is_write_blocked { BLOCKED_BYTES } else { 0 }
     }
 
     fn report(&mut self, budget: &mut Budget) {
@@ -248,23 +327,27 @@ impl Model {
         let mut budget = Budget::new(bytes_max);
         // The connections themselves take up to a third of the budget.
         let count = random.usize(20..bytes_max / 3 / CONNECTION_BYTES);
-        let clients = (0..count).map(|_| Client::new(&mut budget, &mut random)).collect();
+        let connect = |_| {
+            let client = Client::new(&mut budget, Reader::random(&mut random), random.bool());
+            client.flags.has_credential.store(random.bool(), Relaxed);
+            client
+        };
+        let clients = (0..count).map(connect).collect();
         Self { budget, clients, random, takes_turns, now_ms: 0 }
     }
 
     /// Lets a client write a value, which each watcher gets, and lets other clients begin a list.
     fn request(&mut self) {
         let bytes_max = 1 << self.random.u32(8..21);
-        let event =
-            Piece { bytes: self.random.usize(1..bytes_max), event: Some(self.now_ms as usize) };
+        let event = Piece::of_event(self.random.usize(1..bytes_max), self.now_ms);
         let writer = self.random.usize(..self.clients.len());
         self.clients[writer].request_bytes = event.bytes;
         for client in &mut self.clients {
             if client.is_watcher {
                 client.unread.push_back(event);
             } else if self.random.u8(0..8) == 0 {
-                let piece = Piece { bytes: self.random.usize(1..2 * PIECE_BYTES), event: None };
-                client.unread.extend(std::iter::repeat_n(piece, self.random.usize(1..4)));
+                let bytes = self.random.usize(1..2 * PIECE_BYTES);
+                client.unread.extend(Piece::of_list(bytes, self.random.usize(1..4)));
             }
         }
     }
@@ -283,12 +366,21 @@ impl Model {
         bytes
     }
 
+    /// Checks that clients which stopped a minute ago keep only their eighth of a read pool in which responses wait.
+    fn check_stopped(&self, pool: Pool) -> Result<(), String> {
+        let stopped =
+            self.clients.iter().filter(|client| self.now_ms - client.moved_ms >= STOPPED_MS_MAX);
+        let pieces = stopped.filter_map(|client| client.sending.as_ref());
+        let in_pool = pieces.filter(|sending| sending.turn.is_some() && sending.piece.pool == pool);
+        let bytes: usize = in_pool.map(|sending| sending.piece.bytes).sum();
+        if self.budget.pools.has_waiters_in(pool) && bytes > self.budget.pool_bytes_max(pool) / 8 {
+            return Err(format!("stopped clients keep {bytes} bytes at {} ms", self.now_ms));
+        }
+        Ok(())
+    }
+
     fn step(&mut self) -> Result<(), String> {
         self.now_ms += STEP_MS;
-        self.clients.iter_mut().for_each(|client| client.request_bytes = 0);
-        if self.now_ms < 10_000 && self.random.u8(0..8) == 0 {
-            self.request();
-        }
         self.random.shuffle(&mut self.clients);
         for client in &mut self.clients {
             client.read(self.now_ms);
@@ -301,11 +393,13 @@ impl Model {
         let now_ms = self.now_ms;
         for closed in self.clients.extract_if(.., |client| client.flags.is_evicted.load(Relaxed)) {
             self.budget.change(closed.id, closed.held, Amount::default());
-            if !closed.may_be_closed(now_ms) {
+            if !closed.reader.may_be_closed(now_ms) {
                 let speed = closed.reader.bytes_per_second;
                 return Err(format!("a client that reads {speed} B/s is closed at {now_ms} ms"));
             }
         }
+        self.check_stopped(Pool::Read)?;
+        self.check_stopped(Pool::SmallRead)?;
         match self.real_bytes() {
             bytes if bytes > self.budget.bytes_max => Err(format!("{bytes} bytes at {now_ms} ms")),
             _ => Ok(()),
@@ -318,6 +412,10 @@ impl Model {
             |client: &&Client| client.reader.bytes_per_second >= ENOUGH_BYTES_PER_SECOND;
         while self.now_ms < 10_000 || !self.clients.iter().filter(must_finish).all(Client::is_done)
         {
+            self.clients.iter_mut().for_each(|client| client.request_bytes = 0);
+            if self.now_ms + STEP_MS < 10_000 && self.random.u8(0..8) == 0 {
+                self.request();
+            }
             self.step()?;
             if self.now_ms >= 10_000 {
                 // Saves time: a client that has all its responses leaves.
@@ -331,8 +429,8 @@ impl Model {
         }
         self.clients.iter().for_each(|client| self.budget.close(client.id));
         let left_bytes = Pool::ALL.map(|pool| self.budget.pools.bytes(pool));
-        assert_eq!(self.budget.pools.lanes.bytes, [0, 0]);
-        assert_eq!((self.budget.bytes, self.budget.requests, left_bytes), (0, 0, [0, 0]));
+        assert!(self.budget.pools.lanes.iter().all(|lanes| lanes.bytes == [0, 0]));
+        assert_eq!((self.budget.bytes, self.budget.requests, left_bytes), (0, 0, [0; Pool::COUNT]));
         Ok(())
     }
 }
@@ -350,4 +448,107 @@ fn clients_that_read_are_closed_without_turns() {
     let failures = (0..10).filter_map(|seed| Model::new(seed, false).run().err());
     let closed = failures.filter(|failure| failure.contains("is closed")).count();
     assert!(closed >= 5, "{closed} of 10 seeds");
+}
+
+/// The windows of gRPC for Java, and for Go on a new and on a fast connection, with the parts in which they return.
+const WINDOWS: [(usize, usize); 3] = [(MIB, 2), (MIB / 16, 4), (4 * MIB, 4)];
+
+/// Returns a budget of 32 MiB with `count` clients, each of which takes many times `piece` at the slowest speed that is enough.
+fn with_slow_clients(count: usize, (window_bytes, parts): (usize, usize), piece: Piece) -> Model {
+    let mut budget = Budget::new(32 * MIB);
+    let connect = |_| {
+        let reader = Reader::of_library(ENOUGH_BYTES_PER_SECOND, window_bytes, parts);
+        let mut client = Client::new(&mut budget, reader, false);
+        client.unread.extend(std::iter::repeat_n(piece, 64 * MIB / piece.bytes));
+        client
+    };
+    let clients = (0..count).map(connect).collect();
+    Model { budget, clients, random: Rng::with_seed(0), takes_turns: true, now_ms: 0 }
+}
+
+const LIST_PIECE: Piece = Piece { bytes: PIECE_BYTES, pool: Pool::Read, event: None };
+const SMALL_PIECE: Piece = Piece { bytes: 60_000, pool: Pool::SmallRead, event: None };
+
+impl Model {
+    /// Lets a new client read `pieces` quickly, and returns the time that this takes.
+    fn time_to_serve(&mut self, pieces: impl IntoIterator<Item = Piece>) -> u64 {
+        let mut client = Client::new(&mut self.budget, Reader::of_socket(100 * MIB, 1), false);
+        client.unread.extend(pieces);
+        let id = client.id;
+        self.clients.push(client);
+        let started_ms = self.now_ms;
+        while !self.clients.iter().any(|client| client.id == id && client.is_done()) {
+            assert_eq!(self.step(), Ok(()));
+        }
+        self.clients.retain(|client| client.id != id);
+        self.budget.close(id);
+        self.now_ms - started_ms
+    }
+
+    fn pass(&mut self, duration_ms: u64) {
+        (0..duration_ms / STEP_MS).for_each(|_| assert_eq!(self.step(), Ok(())));
+    }
+}
+
+#[test]
+fn small_responses_do_not_wait_for_slow_listers() {
+    for window in WINDOWS {
+        let mut model = with_slow_clients(400, window, LIST_PIECE);
+        for bytes in [5000, 64 << 10, 20_000].repeat(4) {
+            model.pass(7000);
+            assert!(model.budget.pools.has_waiters_in(Pool::Read), "the flood is too small");
+            assert!(bytes > model.budget.pressure.tiny_bytes(), "the response needs no turn");
+            // The socket takes one slice in each step.
+            let sending_ms = (bytes.div_ceil(BACKLOG_BYTES) as u64 + 1) * STEP_MS;
+            let served_ms = model.time_to_serve([Piece::of_event(bytes, model.now_ms)]);
+            assert!(served_ms <= sending_ms, "{bytes} bytes take {served_ms} ms");
+        }
+    }
+}
+
+/// A piece that queued behind all of these clients would wait for minutes.
+#[test]
+fn slow_clients_leave_the_lanes_to_ordinary_ones() {
+    for piece in [LIST_PIECE, SMALL_PIECE] {
+        for window in WINDOWS {
+            let mut model = with_slow_clients(60, window, piece);
+            model.budget.bytes_max = 10 * MIB;
+            // Only a full window shows that a client is slow, so each one may pass through a lane until then.
+            let is_marked = |connection: &Connection| {
+                connection.turns.lane_records[piece.pool as usize].is_slow
+            };
+            while !model.budget.connections.values().all(is_marked) {
+                assert!(model.now_ms < DEADLINE_MS, "{window:?}: a slow client is never marked");
+                model.pass(10_000);
+            }
+            model.pass(STOPPED_MS_MAX);
+            assert!(model.budget.pools.has_waiters_in(piece.pool), "the flood is too small");
+            let served_ms = model.time_to_serve([piece; 4]);
+            assert!(served_ms < 10_000, "{window:?}: {served_ms} ms");
+        }
+    }
+}
+
+#[test]
+fn client_is_no_longer_slow_after_a_pause() {
+    let mut model = with_slow_clients(1, WINDOWS[1], LIST_PIECE);
+    model.clients[0].unread.truncate(1);
+    let id = model.clients[0].id;
+    let is_slow = |model: &Model| {
+        model.budget.connections[&id].turns.lane_records[Pool::Read as usize].is_slow
+    };
+    model.pass(20_000);
+    assert!(is_slow(&model));
+    model.clients[0].unread.push_back(LIST_PIECE);
+    model.pass(STEP_MS);
+    assert!(!is_slow(&model));
+}
+
+#[test]
+fn clients_that_stop_with_a_large_window_are_closed_within_a_minute() {
+    let mut model = with_slow_clients(100, (8 * MIB, 4), LIST_PIECE);
+    model.clients.iter_mut().for_each(|client| client.reader.pause = 0..DEADLINE_MS);
+    // Each step checks the minute.
+    model.pass(4 * STOPPED_MS_MAX);
+    assert!(model.clients.len() < 60, "{} clients are left", model.clients.len());
 }

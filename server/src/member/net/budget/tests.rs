@@ -45,7 +45,7 @@ fn many_small_connections_cannot_displace_a_client() {
 /// Lets the clients of `crowd` take none of the bytes in their sockets, until they count as stopped.
 fn stop(budget: &mut Budget, crowd: &[Arc<Flags>]) {
     crowd.iter().for_each(|flags| flags.has_backlog.store(true, Relaxed));
-    for _ in 0..=pace::LAG_MS_MAX / 1000 {
+    for _ in 0..=pace::GRACE_MS / 1000 {
         budget.tick(budget.now_ms + 1000);
     }
 }

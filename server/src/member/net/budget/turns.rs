@@ -1,68 +1,34 @@
-//! Turns: a large response reserves its memory before it takes it, and waits while there is none.
+//! Turns: a response reserves its memory in one of the `pools` before it takes it, and waits while there is none.
 //!
-//! A response holds memory in two places, one after the other, so there are two pools. Both are shares of the *room*,
-//! which is the part of the budget that connections, watchers and requests leave.
-//!
-//! ```text
-//!             Pool::Read, a quarter of the room       Pool::Send, half of the room
-//! store  -->  rows that are read and encoded     -->  slices in hyper, write buffers, the socket  -->  client
-//! ```
-//!
-//! The last quarter is left for new requests, for small responses, which need no turn, and for the lanes of `express`.
-//!
-//! A pool is *tight* once it holds an eighth of the room, or a response waits in it. Until then, responses take as much as
-//! they like, so a member with enough memory sends at full speed. A tight pool hands out the rest sparingly:
+//! Once a stage is tight, it hands out the rest of its memory sparingly:
 //!
 //! - A response moves to its socket in small slices, each after the socket has sent the one before. So a client
 //!   that is slow or has stopped holds a few slices, and not a full socket.
 //! - A connection that has several turns already gets no more, so one client with many calls cannot hold the pool.
-//! - The send pool counts only those new bytes of a socket that have had a turn. Otherwise a stranger could fill it with the
+//! - A send pool counts only those new bytes of a socket that have had a turn. Otherwise a stranger could fill it with the
 //!   replies to pings or tiny requests, and so bypass the queue. Such bytes count like requests instead.
 //!
 //! # Why no response waits for ever
 //!
-//! A turn in the send pool waits only for its client. A turn in the read pool waits only for the disk and for the send pool.
+//! A turn in a send pool waits only for its client. A turn in a read pool waits only for the disk and for a send pool.
 //! No response keeps a turn while it waits for another one in the same pool. So each turn ends unless its client stops
 //! reading, and `closing` closes such clients. The queue is fair, so each waiting response becomes the first.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use tokio::sync::oneshot;
 
-use super::express::{Lane, Lanes, SHORT_TURN_MS_MAX};
-use super::pace::{BYTES_PER_SECOND_MIN, LAG_MS_MAX};
-use super::{Budget, Connection};
+use super::express::{Lane, LaneRecord, Lanes};
+use super::pace::pause_ms_max;
+use super::{BACKLOG_BYTES, Budget, Connection, Pool};
 use crate::member::fair::{Client, FairQueue, Ticket};
 
-/// While the send pool is tight, a socket with so many unsent bytes gets no more. A slice then has at most this size.
-pub(in crate::member::net) const BACKLOG_BYTES: usize = 16 << 10;
-/// The largest slice while the send pool is not tight. The usual piece of a list fits.
-const SLICE_BYTES_MAX: usize = 320 << 10;
 /// A connection that was told to ask later counts as waiting for this long. It asks again in half of that time.
 const DEFERRAL_MS: u64 = 1000;
-/// While the send pool is full, a socket with so many unacknowledged bytes gets no more.
-const IN_FLIGHT_BYTES_MAX: usize = 64 << 10;
-/// The bounds of [`Pressure::small_bytes`].
-const SMALL_BYTES_MIN: usize = 2 << 10;
-const SMALL_BYTES_MAX: usize = 64 << 10;
 /// In a tight pool, a connection gets no further turn once it has both so many turns and so many bytes. One unread
 /// stream has fewer, so it does not block the other streams of its connection.
 const CONNECTION_TURNS_MAX: usize = 4;
 const CONNECTION_BYTES_MAX: usize = 1 << 20;
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::member::net) enum Pool {
-    Read,
-    Send,
-}
-
-/// The state of the pools, which responses read without the budget's lock.
-pub(in crate::member::net) struct Pressure {
-    is_tight: [AtomicBool; 2],
-    is_send_full: AtomicBool,
-    small_bytes: AtomicUsize,
-}
 
 /// A large value to which several responses refer. Its holder keeps it alive, so that its address stays unique.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -83,15 +49,15 @@ pub(in crate::member::net) enum Admission {
 #[derive(Default)]
 pub(super) struct Pools {
     /// The bytes of the turns in each pool, with each shared value once.
-    turn_bytes: [usize; 2],
-    /// The sum of [`ConnectionTurns::socket_bytes`].
-    pub(super) socket_bytes: usize,
-    waiting: [FairQueue<Waiter>; 2],
-    pub(super) lanes: Lanes,
+    turn_bytes: [usize; Pool::COUNT],
+    /// The sum of [`ConnectionTurns::socket_bytes`] in each pool.
+    pub(super) socket_bytes: [usize; Pool::COUNT],
+    waiting: [FairQueue<Waiter>; Pool::COUNT],
+    pub(super) lanes: [Lanes; Pool::COUNT],
     /// The time until which an [`Admission::Later`] counts as a waiter.
-    deferred_until_ms: [u64; 2],
-    /// The number of references to each value.
-    shared: HashMap<SharedValue, usize>,
+    deferred_until_ms: [u64; Pool::COUNT],
+    /// The number of references to each value, in each pool.
+    shared: [HashMap<SharedValue, usize>; Pool::COUNT],
 }
 
 struct Waiter {
@@ -105,16 +71,19 @@ struct Waiter {
 #[derive(Default)]
 pub(super) struct ConnectionTurns {
     /// The turns that have begun in each pool, by their numbers.
-    granted: [BTreeMap<u64, Grant>; 2],
+    granted: [BTreeMap<u64, Grant>; Pool::COUNT],
     /// Their bytes, with each shared value in full.
-    bytes: [usize; 2],
+    bytes: [usize; Pool::COUNT],
     waiting: BTreeMap<u64, (Pool, Ticket)>,
-    /// The part of the socket's memory that counts for the send pool.
+    /// The part of the socket's memory that counts for `socket_pool`.
     pub(super) socket_bytes: usize,
+    /// The send pool of the responses in the socket. If it may have both sizes, they count as large.
+    pub(super) socket_pool: Pool,
     /// The most bytes in the socket that stem from turns which have ended.
     covered_bytes: usize,
-    /// The lane for the next turn in the read pool.
-    lane: Lane,
+    /// The bytes of all slices that have been sent.
+    sliced_bytes: u64,
+    pub(super) lane_records: [LaneRecord; Pool::COUNT],
 }
 
 struct Grant {
@@ -126,56 +95,8 @@ struct Grant {
     since_ms: u64,
     /// [`Connection::taken_bytes`] at that time.
     taken_bytes: u64,
-}
-
-impl Pool {
-    pub(super) const ALL: [Self; 2] = [Self::Read, Self::Send];
-
-    pub(super) fn share_of(self, room_bytes: usize) -> usize {
-        match self {
-            Self::Read => room_bytes / 4,
-            Self::Send => room_bytes / 2,
-        }
-    }
-}
-
-/// Without a budget, nothing is tight and each response is small.
-impl Default for Pressure {
-    fn default() -> Self {
-        Self {
-            is_tight: Default::default(),
-            is_send_full: AtomicBool::new(false),
-            small_bytes: AtomicUsize::new(usize::MAX),
-        }
-    }
-}
-
-impl Pressure {
-    pub(in crate::member::net) fn is_tight(&self, pool: Pool) -> bool {
-        self.is_tight[pool as usize].load(Relaxed)
-    }
-
-    /// Returns the largest response that needs no turn. If each open call had one, they would take an eighth of the room.
-    pub(in crate::member::net) fn small_bytes(&self) -> usize {
-        self.small_bytes.load(Relaxed)
-    }
-
-    /// Returns the size of the next slice of a large response.
-    pub(in crate::member::net) fn slice_bytes(&self) -> usize {
-        if self.is_tight(Pool::Send) { BACKLOG_BYTES } else { SLICE_BYTES_MAX }
-    }
-
-    /// Returns whether a tight pool gives a socket no more. `queued_bytes` includes the bytes that are on their way.
-    ///
-    /// A far link needs many bytes on their way for its throughput, so they count only while the pool is full.
-    pub(in crate::member::net) fn is_backed_up(
-        &self,
-        unsent_bytes: usize,
-        queued_bytes: usize,
-    ) -> bool {
-        let has_many_in_flight = queued_bytes >= IN_FLIGHT_BYTES_MAX;
-        unsent_bytes >= BACKLOG_BYTES || (has_many_in_flight && self.is_send_full.load(Relaxed))
-    }
+    /// The connection's `Pace::ready_ms` when the turn began.
+    ready_ms: u64,
 }
 
 impl Grant {
@@ -187,6 +108,20 @@ impl Grant {
 impl ConnectionTurns {
     pub(super) fn bytes(&self, pool: Pool) -> usize {
         self.bytes[pool as usize]
+    }
+
+    /// Returns the bytes of the slices that wait for the socket or for a window.
+    fn sending_bytes(&self) -> usize {
+        Pool::SENDING.into_iter().map(|pool| self.bytes(pool)).sum()
+    }
+
+    pub(super) fn is_in_lane(&self, pool: Pool) -> bool {
+        self.granted[pool as usize].values().any(|grant| grant.lane.is_some())
+    }
+
+    /// Returns whether the connection has a turn for a large response, or waits for one.
+    fn reads_large_response(&self) -> bool {
+        self.bytes(Pool::Read) > 0 || self.waiting.values().any(|(pool, _)| *pool == Pool::Read)
     }
 
     fn has_its_share(&self, pool: Pool) -> bool {
@@ -212,16 +147,19 @@ impl Connection {
     /// h2 sends the frames of all streams in rotation. So a slice that the connection has overtaken by several times its whole
     /// backlog does not wait for the socket, but for the window of its own stream.
     pub(super) fn has_unread_stream(&self, now_ms: u64) -> bool {
-        let Some((_, oldest)) = self.turns.granted[Pool::Send as usize].first_key_value() else {
-            return false;
-        };
-        let backlog_bytes = self.turns.bytes(Pool::Send) + self.held.socket_bytes;
+        let backlog_bytes = self.turns.sending_bytes() + self.held.socket_bytes;
         // A piece that must not be split can be larger than its turn. It then counts in `held`.
         let fair_bytes = 4 * backlog_bytes + self.held.bytes;
-        let overtaking_bytes = self.taken_bytes().saturating_sub(oldest.taken_bytes);
-        // The client may read this stream at the minimum speed, and its other streams faster.
-        let allowed_ms = LAG_MS_MAX + oldest.own_bytes as u64 * 1000 / BYTES_PER_SECOND_MIN;
-        now_ms - oldest.since_ms >= allowed_ms && overtaking_bytes > fair_bytes as u64
+        let is_unread = |slice: &Grant| {
+            let overtaking_bytes = self.taken_bytes().saturating_sub(slice.taken_bytes);
+            // The client may consume this stream at the minimum speed, and its other streams faster. The budget does not
+            // know the streams apart, so each earlier byte may have been on this one. The socket shows the last ones late.
+            let earlier_bytes = slice.taken_bytes.max(self.turns.sliced_bytes);
+            let allowed_ms = pause_ms_max(earlier_bytes + slice.own_bytes as u64);
+            now_ms - slice.since_ms >= allowed_ms && overtaking_bytes > fair_bytes as u64
+        };
+        let oldest = |pool: Pool| self.turns.granted[pool as usize].values().next();
+        Pool::SENDING.into_iter().filter_map(oldest).any(is_unread)
     }
 
     /// Notes that the socket has taken the slice of the turn `number`, or that its stream has ended.
@@ -230,22 +168,24 @@ impl Connection {
         let unmeasured_bytes = CONNECTION_TURNS_MAX * BACKLOG_BYTES;
         let earlier_bytes = self.turns.covered_bytes.min(self.held.socket_bytes + unmeasured_bytes);
         self.turns.covered_bytes = earlier_bytes + bytes;
+        self.turns.sliced_bytes += bytes as u64;
 
         // The next slice may have waited behind this one in the same stream.
         let taken_bytes = self.taken_bytes();
-        if let Some(mut oldest) = self.turns.granted[Pool::Send as usize].first_entry()
-            && *oldest.key() > number
-        {
-            oldest.get_mut().since_ms = now_ms;
-            oldest.get_mut().taken_bytes = taken_bytes;
+        for pool in Pool::SENDING {
+            if let Some(mut oldest) = self.turns.granted[pool as usize].first_entry()
+                && *oldest.key() > number
+            {
+                oldest.get_mut().since_ms = now_ms;
+                oldest.get_mut().taken_bytes = taken_bytes;
+            }
         }
     }
 }
 
 impl Pools {
     pub(super) fn bytes(&self, pool: Pool) -> usize {
-        let socket_bytes = if pool == Pool::Send { self.socket_bytes } else { 0 };
-        self.turn_bytes[pool as usize] + socket_bytes
+        self.turn_bytes[pool as usize] + self.socket_bytes[pool as usize]
     }
 
     pub(super) fn has_waiters_in(&self, pool: Pool) -> bool {
@@ -259,10 +199,10 @@ impl Pools {
     fn add(&mut self, pool: Pool, grant: &Grant) {
         self.turn_bytes[pool as usize] += grant.own_bytes;
         if let Some(lane) = grant.lane {
-            self.lanes.bytes[lane as usize] += grant.all_bytes();
+            self.lanes[pool as usize].bytes[lane as usize] += grant.all_bytes();
         }
         for value in &grant.shared {
-            let references = self.shared.entry(*value).or_default();
+            let references = self.shared[pool as usize].entry(*value).or_default();
             *references += 1;
             if *references == 1 {
                 self.turn_bytes[pool as usize] += value.bytes;
@@ -273,13 +213,14 @@ impl Pools {
     fn subtract(&mut self, pool: Pool, grant: &Grant) {
         self.turn_bytes[pool as usize] -= grant.own_bytes;
         if let Some(lane) = grant.lane {
-            self.lanes.bytes[lane as usize] -= grant.all_bytes();
+            self.lanes[pool as usize].bytes[lane as usize] -= grant.all_bytes();
         }
         for value in &grant.shared {
-            let references = self.shared.get_mut(value).expect("the grant was added");
+            let references =
+                self.shared[pool as usize].get_mut(value).expect("the grant was added");
             *references -= 1;
             if *references == 0 {
-                self.shared.remove(value);
+                self.shared[pool as usize].remove(value);
                 self.turn_bytes[pool as usize] -= value.bytes;
             }
         }
@@ -292,15 +233,22 @@ impl Pools {
         if !is_tight {
             turns.covered_bytes = all_bytes;
         }
-        let counted_bytes = all_bytes.min(turns.covered_bytes + turns.bytes(Pool::Send));
-        self.socket_bytes = self.socket_bytes + counted_bytes - turns.socket_bytes;
-        turns.socket_bytes = counted_bytes;
+        let counted_bytes = all_bytes.min(turns.covered_bytes + turns.sending_bytes());
+        let pool = turns.socket_pool;
+        self.set_socket(turns, pool, counted_bytes);
         turns.covered_bytes = turns.covered_bytes.min(all_bytes + BACKLOG_BYTES);
+    }
+
+    fn set_socket(&mut self, turns: &mut ConnectionTurns, pool: Pool, bytes: usize) {
+        self.socket_bytes[turns.socket_pool as usize] -= turns.socket_bytes;
+        self.socket_bytes[pool as usize] += bytes;
+        turns.socket_pool = pool;
+        turns.socket_bytes = bytes;
     }
 
     /// Ends all turns of a connection that has ended, and its waits.
     pub(super) fn end_all(&mut self, turns: &ConnectionTurns) {
-        self.socket_bytes -= turns.socket_bytes;
+        self.socket_bytes[turns.socket_pool as usize] -= turns.socket_bytes;
         for pool in Pool::ALL {
             turns.granted[pool as usize].values().for_each(|grant| self.subtract(pool, grant));
         }
@@ -311,28 +259,14 @@ impl Pools {
 }
 
 impl Budget {
-    /// Returns the memory that responses share.
-    ///
-    /// It has a floor, or callers that hold nearly all of the budget could starve each response without ever being closed.
-    fn room_bytes(&self) -> usize {
-        self.bytes_max.saturating_sub(self.bytes).max(self.bytes_max / 8)
-    }
-
-    pub(super) fn pool_bytes_max(&self, pool: Pool) -> usize {
-        pool.share_of(self.room_bytes())
-    }
-
-    /// Returns whether a turn fits. One that is larger than half of the pool needs only that half, or it might never begin.
-    fn fits(&self, pool: Pool, bytes: usize) -> bool {
-        let bytes_max = self.pool_bytes_max(pool);
-        let lane_bytes = if pool == Pool::Read { self.pools.lanes.bytes.iter().sum() } else { 0 };
-        self.pools.bytes(pool).saturating_sub(lane_bytes) + bytes.min(bytes_max / 2) <= bytes_max
-    }
-
-    /// Returns whether a response waits for memory in `pool`: in the queue, or for the pool to stop being tight.
+    /// Returns whether a response waits for memory in `pool`: in the queue, for the pool to stop being tight, or for
+    /// the pool to return what it has borrowed.
     pub(super) fn is_short_of(&self, pool: Pool) -> bool {
         let has_deferred = self.now_ms < self.pools.deferred_until_ms[pool as usize];
-        self.pools.has_waiters_in(pool) || (has_deferred && self.pressure.is_tight(pool))
+        let has_waiters =
+            self.pools.has_waiters_in(pool) || (has_deferred && self.pressure.is_tight(pool));
+        let has_borrowed = pool != pool.large() && self.borrowed_bytes(pool) > 0;
+        has_waiters || (has_borrowed && self.is_short_of(pool.large()))
     }
 
     fn must_ask_later(&self, id: u64, pool: Pool) -> bool {
@@ -362,6 +296,11 @@ impl Budget {
         pool: Pool,
         bytes: usize,
     ) -> Admission {
+        if let Some(Connection { turns, .. }) = self.connections.get_mut(&id)
+            && turns.granted[pool as usize].is_empty()
+        {
+            turns.lane_records[pool as usize].note_request(self.now_ms);
+        }
         if let Some(number) = self.try_turn(id, pool, bytes) {
             return Admission::Granted(number);
         }
@@ -376,9 +315,8 @@ impl Budget {
         let ticket = self.pools.waiting[pool as usize].push(client, bytes as u64, waiter);
         let connection = self.connections.get_mut(&id).expect("an exempt connection never waits");
         connection.turns.waiting.insert(number, (pool, ticket));
-        if pool == Pool::Read {
-            let lane = connection.turns.lane;
-            self.offer_lane(lane, id, number, bytes);
+        if Pool::READING.contains(&pool) {
+            self.offer_lane(pool, id, number, bytes);
         }
         // The new waiter may be the first, and fit.
         self.rebalance();
@@ -411,27 +349,36 @@ impl Budget {
             lane,
             since_ms: self.now_ms,
             taken_bytes: connection.taken_bytes(),
+            ready_ms: connection.pace.ready_ms,
         };
+        let turns = &mut connection.turns;
         self.pools.add(pool, &grant);
-        connection.turns.waiting.remove(&number);
-        connection.turns.insert(pool, number, grant);
+        turns.waiting.remove(&number);
+        turns.insert(pool, number, grant);
+        if Pool::SENDING.contains(&pool) {
+            // Otherwise each small event would move the backlog of a slow list on its connection into the small pool.
+            let socket_pool = if turns.reads_large_response() { Pool::Send } else { pool };
+            let socket_bytes = turns.socket_bytes;
+            self.pools.set_socket(turns, socket_pool, socket_bytes);
+        }
         true
     }
 
-    /// Replaces the estimate of a turn in the read pool by the memory that its response really holds.
+    /// Replaces the estimate of a turn in a read pool by the memory that its response really holds.
     pub(in crate::member::net) fn fit_turn(
         &mut self,
         id: u64,
+        pool: Pool,
         number: u64,
         own_bytes: usize,
         shared: Vec<SharedValue>,
     ) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
-        let Some(estimate) = connection.turns.remove(Pool::Read, number) else { return };
-        self.pools.subtract(Pool::Read, &estimate);
+        let Some(estimate) = connection.turns.remove(pool, number) else { return };
+        self.pools.subtract(pool, &estimate);
         let grant = Grant { own_bytes, shared, ..estimate };
-        self.pools.add(Pool::Read, &grant);
-        connection.turns.insert(Pool::Read, number, grant);
+        self.pools.add(pool, &grant);
+        connection.turns.insert(pool, number, grant);
         self.rebalance();
     }
 
@@ -440,11 +387,15 @@ impl Budget {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if let Some(grant) = connection.turns.remove(pool, number) {
             self.pools.subtract(pool, &grant);
-            let was_short = self.now_ms - grant.since_ms <= SHORT_TURN_MS_MAX;
             match pool {
-                Pool::Send => connection.note_slice_sent(number, grant.own_bytes, self.now_ms),
-                Pool::Read if was_short => connection.turns.lane = Lane::Fast,
-                Pool::Read => connection.turns.lane = Lane::Unproven,
+                Pool::Send | Pool::SmallSend => {
+                    connection.note_slice_sent(number, grant.own_bytes, self.now_ms);
+                }
+                Pool::Read | Pool::SmallRead => {
+                    let client_ms = connection.pace.ready_ms - grant.ready_ms;
+                    let record = &mut connection.turns.lane_records[pool as usize];
+                    record.note_turn(grant.since_ms..self.now_ms, grant.all_bytes(), client_ms);
+                }
             }
         } else if let Some((_, ticket)) = connection.turns.waiting.remove(&number) {
             self.pools.waiting[pool as usize].remove(ticket);
@@ -452,7 +403,7 @@ impl Budget {
         self.rebalance();
     }
 
-    /// Begins the waiting turns that fit, and publishes the [`Pressure`] that remains.
+    /// Begins the waiting turns that fit, and publishes the pressure that remains.
     pub(super) fn grant_turns(&mut self) {
         // Each request changes the budget several times, and usually no response waits.
         if self.pools.has_waiters() {
@@ -473,14 +424,19 @@ impl Budget {
                 self.grant(pool, waiter, None);
             }
         }
-        self.fill_lanes();
+        for pool in Pool::READING {
+            self.fill_lanes(pool);
+        }
     }
 
-    /// Begins the turn `number` ahead of the queue of the read pool. Does nothing if that turn no longer waits.
+    /// Begins the turn `number` ahead of its queue. Does nothing if that turn no longer waits, or if
+    /// its client is slow.
     pub(super) fn grant_through(&mut self, lane: Lane, id: u64, number: u64) {
-        let waiting =
-            self.connections.get(&id).and_then(|connection| connection.turns.waiting.get(&number));
-        let Some(&(pool, ticket)) = waiting else { return };
+        let Some(Connection { turns, .. }) = self.connections.get(&id) else { return };
+        let Some(&(pool, ticket)) = turns.waiting.get(&number) else { return };
+        if turns.lane_records[pool as usize].is_slow {
+            return;
+        }
         let waiter = self.pools.waiting[pool as usize].remove(ticket).expect("the turn waits");
         self.grant(pool, waiter, Some(lane));
     }
@@ -490,26 +446,5 @@ impl Budget {
         assert!(is_open, "a connection that ends takes its waiters out of the queue");
         // Fails if the response is being dropped, which then ends the turn.
         let _ = waiter.grant.send(());
-    }
-
-    /// Writes only what has changed, because each response on each thread reads these values.
-    fn publish_pressure(&self) {
-        let publish = |flag: &AtomicBool, value: bool| {
-            if flag.load(Relaxed) != value {
-                flag.store(value, Relaxed);
-            }
-        };
-        let eighth_bytes = self.room_bytes() / 8;
-        for pool in Pool::ALL {
-            let is_tight = self.pools.bytes(pool) > eighth_bytes || self.pools.has_waiters_in(pool);
-            publish(&self.pressure.is_tight[pool as usize], is_tight);
-        }
-        publish(&self.pressure.is_send_full, !self.fits(Pool::Send, BACKLOG_BYTES));
-
-        let share_bytes = eighth_bytes / self.requests.max(1);
-        let small_bytes = 1 << share_bytes.clamp(SMALL_BYTES_MIN, SMALL_BYTES_MAX).ilog2();
-        if self.pressure.small_bytes() != small_bytes {
-            self.pressure.small_bytes.store(small_bytes, Relaxed);
-        }
     }
 }
