@@ -94,7 +94,7 @@ fn exchange(stream: &mut TcpStream, target: &str, body: &str) -> anyhow::Result<
     let mut response = BufReader::new(stream);
     let lines = response.by_ref().lines().map_while(Result::ok);
     let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-    let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
+    let length = head.iter().find_map(|line| line.strip_prefix("Content-Length: "));
     response.read_exact(&mut vec![0; length.context("no response")?.parse()?])?;
     Ok(head[0].clone())
 }

@@ -125,7 +125,7 @@ fn only_a_listed_page_may_read_status_pages() -> Outcome {
         let request =
             format!("GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\nOrigin: {origin}\r\n\r\n");
         let (status, headers) = Http::send(&server, &request)?.head()?;
-        let may_read = headers.iter().any(|line| line.starts_with("access-control-allow-origin"));
+        let may_read = headers.iter().any(|line| line.starts_with("Access-Control-Allow-Origin"));
         assert_eq!((status, may_read), (200, is_allowed), "{origin}");
     }
     Ok(())

@@ -43,6 +43,9 @@ const HEADER_BYTES_MAX: u32 = 16 << 20;
 const SEND_BUFFER_BYTES_MAX: usize = 64 << 10;
 /// Streams that a client may open and cancel before the server accepts them. Kubernetes cancels many.
 const PENDING_RESETS_MAX: usize = 4096;
+/// The highest limit of streams that a client is told. gRPC over OkHttp reads the limit as a signed number, and with a
+/// negative one it never begins a call. A client has only 2^30 stream IDs, so it cannot reach this limit.
+const STREAMS_MAX: u32 = i32::MAX.cast_unsigned();
 /// The time for the first bytes of a connection, and for the head of an HTTP/1 request from its first byte on.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -181,6 +184,8 @@ fn http(port: &Port, streams: Streams, keep_alive: KeepAlive) -> auto::Builder<S
     builder.http1().timer(keep_alive).header_read_timeout(port.head_timeout);
     // `HalfClose` ends the connection of a client that has left.
     builder.http1().half_close(true);
+    // Some clients know only etcd's spelling. LavinMQ, for example, looks for `Content-Length`.
+    builder.http1().title_case_headers(true);
     // A timeout of zero disables pings, as in etcd.
     let keepalive = config.keepalive_interval.filter(|_| !config.keepalive_timeout.is_zero());
     builder
@@ -192,7 +197,7 @@ fn http(port: &Port, streams: Streams, keep_alive: KeepAlive) -> auto::Builder<S
         .max_frame_size(FRAME_BYTES_MAX)
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_send_buf_size(SEND_BUFFER_BYTES_MAX)
-        .max_concurrent_streams(config.concurrent_streams_max)
+        .max_concurrent_streams(config.concurrent_streams_max.min(STREAMS_MAX))
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         // Each refused request causes an error if the client goes on sending it. A limit would end the connection with all
         // its watches.

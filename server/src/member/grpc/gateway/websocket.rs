@@ -5,21 +5,27 @@
 //!
 //! The library only reads. It would copy each reply into a buffer that never shrinks and that no account counts.
 
+use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::{Buf as _, Bytes};
 use futures_util::future::{BoxFuture, select};
-use futures_util::{StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use http::header::{
     CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
     SEC_WEBSOCKET_VERSION, UPGRADE,
 };
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
+use http::{
+    Extensions, HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version,
+};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use sha1::{Digest as _, Sha1};
@@ -48,6 +54,26 @@ const READ_BUFFER_BYTES: usize = 4 << 10;
 const CONTROL_HEAD_BYTES: usize = 6;
 /// The time for the closing handshake.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The extensions with which hyper spells the headers of the handshake as etcd does, and not as `Sec-Websocket-Accept`.
+///
+/// hyper has a private extension for the spelling of headers, which it creates only for a request that it has parsed. A
+/// proxy passes that extension on to keep the spelling. So hyper parses a request with these headers here, from memory.
+static SPELLING: LazyLock<Extensions> = LazyLock::new(|| {
+    const REQUEST: &[u8] =
+        b"GET / HTTP/1.1\r\nSec-WebSocket-Accept: x\r\nSec-WebSocket-Protocol: x\r\n\r\n";
+    let spelling = std::cell::Cell::new(Extensions::new());
+    let service = service_fn(|request: Request<Incoming>| {
+        spelling.set(request.into_parts().0.extensions);
+        std::future::pending::<Result<Response<String>, Infallible>>()
+    });
+    let connection = TokioIo::new(tokio::io::join(REQUEST, tokio::io::sink()));
+    let mut http = http1::Builder::new();
+    http.preserve_header_case(true).header_read_timeout(None);
+    // The first poll passes the request to the service.
+    http.serve_connection(connection, service).now_or_never();
+    spelling.take()
+});
 
 /// Serves a WebSocket, once hyper has sent the response and released the connection.
 pub(crate) type WebSocketSession = BoxFuture<'static, ()>;
@@ -112,7 +138,9 @@ fn handshake(head: &mut Parts) -> Result<(Response<ReplyBody>, OnUpgrade), Statu
         .header(CONNECTION, "Upgrade")
         .header(SEC_WEBSOCKET_ACCEPT, BASE64_STANDARD.encode(digest))
         .body(ReplyBody::page(String::new()));
-    Ok((response.expect("Base64 is valid in a header"), upgrade))
+    let mut response = response.expect("Base64 is valid in a header");
+    *response.extensions_mut() = SPELLING.clone();
+    Ok((response, upgrade))
 }
 
 /// Runs the call until it ends or the client leaves.

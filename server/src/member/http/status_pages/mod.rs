@@ -8,15 +8,18 @@ mod health;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http::header::{ALLOW, CONTENT_TYPE};
+use http::header::{ALLOW, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Method, Response, StatusCode, Uri};
 use parking_lot::Mutex;
 
 use crate::config::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::member::runtime::Progress;
 use crate::member::runtime::handle::Handle;
-use crate::telemetry::{Metrics, TEXT_FORMAT};
+use crate::telemetry::Metrics;
 use health::{Probe, Query};
+
+/// The content type of etcd's metrics. Without the charset, Python's `requests` would decode labels as Latin-1.
+const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 
 /// A page with its status and headers.
 pub type Page = Response<String>;
@@ -82,7 +85,7 @@ impl StatusPages {
             Some((began, text)) if *began > arrived => Some(text.clone()),
             _ => None,
         };
-        page(StatusCode::OK, TEXT_FORMAT, shared.unwrap_or_else(|| self.render_metrics()))
+        page(StatusCode::OK, METRICS_TYPE, shared.unwrap_or_else(|| self.render_metrics()))
     }
 
     fn render_metrics(&self) -> String {
@@ -170,7 +173,9 @@ fn page(status: StatusCode, content_type: &'static str, body: String) -> Page {
 }
 
 fn text(status: StatusCode, body: impl Into<String>) -> Page {
-    page(status, "text/plain; charset=utf-8", body.into())
+    let mut page = page(status, "text/plain; charset=utf-8", body.into());
+    page.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    page
 }
 
 fn not_found() -> Page {
