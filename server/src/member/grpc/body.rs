@@ -6,11 +6,12 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Response};
+use http::{HeaderMap, Response};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::Full;
 use tonic::{Code, Status};
 
+use super::wire::respell_status;
 use crate::logic::watch::PREFIX_LEN;
 use crate::member::api::context::Context as ApiContext;
 use crate::member::api::errors::{Refusal, reply_beyond_budget};
@@ -20,9 +21,6 @@ use crate::member::load::{Counts, Measure};
 use crate::member::net::{Account, CallMemory, Flow, Outflow};
 use crate::telemetry::stages::{Stage, Stopwatch};
 use crate::telemetry::{MethodKind, MethodMetrics, Metrics, RequestSpan};
-
-/// A longer error text is cut off. Such a text quotes the request, and no account counts it while it waits in h2.
-const ERROR_BYTES_MAX: usize = 4 << 10;
 
 /// Finds the messages in a body, whose bytes may arrive in pieces of any size.
 #[derive(Clone, Copy, Default)]
@@ -69,6 +67,18 @@ impl Framing {
             }
         }
         Ok(counted)
+    }
+
+    /// Takes the bytes of `data` up to the end of the current or next message, and returns their number.
+    pub(super) fn take_within_message(&mut self, data: &[u8]) -> usize {
+        let mut prefix_bytes = 0;
+        if self.missing_bytes == 0 {
+            prefix_bytes = (PREFIX_LEN - self.prefix_len).min(data.len());
+            self.take(&data[..prefix_bytes], usize::MAX).expect("no length exceeds this limit");
+        }
+        let message_bytes = self.missing_bytes.min(data.len() - prefix_bytes);
+        self.missing_bytes -= message_bytes;
+        prefix_bytes + message_bytes
     }
 
     pub(super) fn is_between_messages(&self) -> bool {
@@ -302,7 +312,7 @@ impl ReplyBody {
     ) -> Response<Self> {
         if let Some(code) = code_in(reply.headers()) {
             call.end(code);
-            shorten_error(reply.headers_mut());
+            respell_status(reply.headers_mut());
         }
         let is_endless = !is_request(call.method) && METHODS[call.method].1 != "Snapshot";
         if let Some(span) = call.timing.span.take_if(|_| is_endless) {
@@ -321,25 +331,13 @@ impl ReplyBody {
     /// Wraps the refusal of a request that is not recorded, because it is not a call.
     pub(super) fn refusal(status: Status) -> Response<Self> {
         let mut reply = status.into_http();
-        shorten_error(reply.headers_mut());
+        respell_status(reply.headers_mut());
         reply.map(Self::unrecorded)
     }
 }
 
 fn code_in(headers: &HeaderMap) -> Option<Code> {
     headers.get(Status::GRPC_STATUS).map(|value| Code::from_bytes(value.as_bytes()))
-}
-
-fn shorten_error(headers: &mut HeaderMap) {
-    let Some(text) = headers.get_mut(Status::GRPC_MESSAGE) else { return };
-    if text.len() > ERROR_BYTES_MAX {
-        let mut start = &text.as_bytes()[..ERROR_BYTES_MAX];
-        // The cut must not divide the escapes of a character.
-        while let Some(at) = start.iter().rev().take(3).position(|byte| *byte == b'%') {
-            start = &start[..start.len() - at - 1];
-        }
-        *text = HeaderValue::from_bytes(start).expect("the start of a value is a value");
-    }
 }
 
 impl ReplyBody {
@@ -370,7 +368,7 @@ impl ReplyBody {
                     && let Some(code) = code_in(trailers)
                 {
                     call.end(code);
-                    shorten_error(trailers);
+                    respell_status(trailers);
                 }
             }
             Some(Err(status)) => call.end(status.code()),
@@ -510,18 +508,6 @@ mod tests {
         let error = Framing::default().take(&body, 299).unwrap_err();
         assert_eq!(error.code(), Code::ResourceExhausted);
         assert_eq!(error.message(), "grpc: received message larger than max (300 vs. 299)");
-    }
-
-    #[test]
-    fn long_error_is_cut_between_characters() {
-        for start in ["", "a", "ab", "abc"] {
-            let text = start.to_owned() + &"a\u{fc}\u{20ac}".repeat(1000);
-            let reply = ReplyBody::refusal(Status::not_found(&text));
-            let status = Status::from_header_map(reply.headers()).unwrap();
-            assert_eq!(status.code(), Code::NotFound);
-            assert!(text.starts_with(status.message()), "{status}");
-            assert!((1000..ERROR_BYTES_MAX).contains(&status.message().len()));
-        }
     }
 
     fn method(name: &str) -> usize {

@@ -7,6 +7,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use http::header::CONTENT_TYPE;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
@@ -28,6 +29,7 @@ use tower::util::BoxCloneSyncService;
 
 use super::body::{CallRecord, ReplyBody, until, until_boundary};
 use super::request_body::{RequestBody, Source};
+use super::wire::{self, ClientKind};
 use super::{cut_off, gzip, headers, large_reply, watch};
 use crate::config::{AuthConfig, LimitConfig, ProgressInterval};
 use crate::member::api::auth::AuthService;
@@ -150,17 +152,28 @@ impl Api {
     }
 
     /// As [`Api::call`], for a request that its connection counts.
-    pub(crate) fn call_counted(
+    pub(crate) async fn call_counted(
         self: Arc<Self>,
         request: Request<CountedBody>,
-    ) -> impl Future<Output = Response<ReplyBody>> {
-        self.call_from(request.map(Source::Network))
+    ) -> Response<ReplyBody> {
+        let client = ClientKind::of(request.headers());
+        let content_type = wire::content_type_with_codec(request.headers());
+        let mut reply = self.call_from(request.map(Source::Network), client).await;
+        if client == ClientKind::Unknown {
+            // Without the box, each call would carry the memory of this future.
+            reply = Box::pin(wire::in_etcd_frames(reply)).await;
+        }
+        if let Some(content_type) = content_type {
+            reply.headers_mut().insert(CONTENT_TYPE, content_type);
+        }
+        reply
     }
 
     /// Answers a call from the network or from the JSON gateway.
     pub(super) async fn call_from(
         self: Arc<Self>,
         mut request: Request<Source>,
+        client: ClientKind,
     ) -> Response<ReplyBody> {
         let deadline = match headers::check_call(request.method(), request.headers()) {
             Ok(deadline) => deadline,
@@ -201,6 +214,9 @@ impl Api {
         let leader_lost = self.leader_lost(&request);
         let is_gzip = gzip::take_header(request.headers_mut());
         let limits = *self.context.limits();
+        if client == ClientKind::Unknown && METHODS[method].2 == MethodKind::Unary {
+            request = request.map(wire::first_message);
+        }
         let request = request.map(|body| RequestBody::new(body, is_gzip, limits, &call));
         // Each layer around the large future would copy it.
         let answer = Box::pin(self.answer(method, request));
@@ -408,7 +424,7 @@ mod tests {
             .header("content-type", "application/grpc")
             .body(Source::Translated(Body::empty()));
         let api = Api::new(handle(None), metrics, limits, times);
-        let reply = api.call_from(request.unwrap()).await;
+        let reply = api.call_from(request.unwrap(), ClientKind::Library).await;
         let status = Status::from_header_map(reply.headers()).unwrap();
         assert_eq!(status.code(), tonic::Code::Unimplemented);
     }

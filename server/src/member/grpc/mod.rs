@@ -6,6 +6,7 @@
 //! - `body` records calls, and counts their replies.
 //! - `large_reply`, `range_stream` and `watch` replace tonic's buffers where these would take too much memory.
 //! - `gzip` decompresses requests.
+//! - `wire` gives a reply the frames and the status headers that etcd would send.
 //! - `gateway` translates JSON requests into calls, and their replies into JSON.
 
 mod body;
@@ -19,6 +20,7 @@ mod lists;
 mod range_stream;
 mod request_body;
 mod watch;
+mod wire;
 
 pub use body::ReplyBody;
 pub(crate) use cut_off::RefusedStream;

@@ -33,6 +33,7 @@ use super::body::ReplyBody;
 use super::dispatch::Api;
 use super::headers;
 use super::request_body::Source;
+use super::wire::ClientKind;
 use crate::member::api::caller::Caller;
 use crate::member::api::errors::Refusal;
 use crate::member::net::{Account, CountedBody};
@@ -71,14 +72,14 @@ pub(crate) async fn answer(api: Arc<Api>, request: Request<CountedBody>) -> Resp
         Err(status) => error(&status, is_stream),
         Ok(whole) if !is_stream && replies.is_between_messages() => match replies.next().await {
             Some(Err(status)) => refusal(&status),
-            _ => json(counted(Full::new(whole))),
+            _ => success(Full::new(whole)),
         },
         Ok(first) => {
             let pieces = stream::iter([Ok(first)]).chain(replies).map(move |piece| match piece {
                 Err(status) if is_stream => Ok(Frame::data(error_json(&status, true))),
                 piece => piece.map(Frame::data),
             });
-            json(counted(StreamBody::new(pieces)))
+            success(StreamBody::new(pieces))
         }
     }
 }
@@ -130,7 +131,8 @@ impl Call {
         request.extensions_mut().insert(Caller::by_token(account.clone(), &metadata));
         request.extensions_mut().insert(account.clone());
         *request.headers_mut() = metadata;
-        Replies::new(api.call_from(request).await, &route, needs_whole_replies, account)
+        let reply = api.call_from(request, ClientKind::Library).await;
+        Replies::new(reply, &route, needs_whole_replies, account)
     }
 }
 
@@ -139,12 +141,16 @@ fn json_bytes_max(api: &Api) -> usize {
     api.message_bytes_max().saturating_mul(2)
 }
 
-/// Wraps a body whose pieces are on the client's account.
-fn counted<B>(body: B) -> ReplyBody
+/// Returns the response with the replies of a call, whose pieces are on the client's account.
+fn success<B>(body: B) -> Response<ReplyBody>
 where
     B: http_body::Body<Data = Bytes, Error: Into<tonic::codegen::StdError>> + Send + 'static,
 {
-    ReplyBody::unrecorded(tonic::body::Body::new(body))
+    // etcd's gateway passes on the headers of its gRPC call, of which this is the only one.
+    const CALL_CONTENT_TYPE: &str = "grpc-metadata-content-type";
+    let mut response = json(ReplyBody::unrecorded(tonic::body::Body::new(body)));
+    response.headers_mut().insert(CALL_CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
 }
 
 fn json(body: ReplyBody) -> Response<ReplyBody> {
