@@ -22,5 +22,6 @@ pub mod process;
 pub mod raw;
 /// Data and interfaces of released versions.
 pub mod release;
+pub mod tapped;
 /// The command-line clients.
 pub mod tool;

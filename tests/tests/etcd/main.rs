@@ -24,6 +24,7 @@ mod tokens;
 mod tools;
 mod usage;
 mod way_back;
+mod wire;
 
 use quorate_harness::process::{Program, Server, locate};
 use tokio::runtime::Runtime;

@@ -87,6 +87,7 @@ mod undo_near_quota;
 mod usage;
 mod web_pages;
 mod window_steps;
+mod wire;
 mod writeback;
 
 use std::path::PathBuf;
