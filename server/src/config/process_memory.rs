@@ -16,13 +16,21 @@ pub(crate) fn limit_bytes() -> usize {
 
 /// Reads the limit, which may change while the process runs. Returns `None` while the process cannot open files.
 pub(crate) fn present_limit_bytes() -> Option<usize> {
-    let root = Path::new(CGROUPS);
     let groups = read_if_present(Path::new("/proc/self/cgroup"))?;
+    Some(cgroup_limit_bytes(Path::new(CGROUPS), &groups)?.min(machine_bytes()))
+}
+
+/// Returns the lowest limit of the cgroups that `groups`, the text of `/proc/self/cgroup`, names below `root`.
+///
+/// `memory.high` counts as a limit too. The kernel kills no process above it, but takes away its page cache and stalls
+/// each of its allocations, so the member would miss its heartbeats.
+fn cgroup_limit_bytes(root: &Path, groups: &str) -> Option<usize> {
     let own = groups.lines().filter_map(|line| line.rsplit_once(':')?.1.strip_prefix('/'));
-    let mut limit_bytes = machine_bytes();
+    let mut limit_bytes = usize::MAX;
     for group in own.chain([""]).collect::<BTreeSet<_>>() {
         for file in [
             root.join(group).join("memory.max"),
+            root.join(group).join("memory.high"),
             root.join("memory").join(group).join("memory.limit_in_bytes"),
         ] {
             let bytes = read_if_present(&file)?.trim().parse();
@@ -68,6 +76,28 @@ fn number_in(file: &str, name: &str) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn limit_is_the_lower_of_max_and_high() {
+        let root = tempfile::tempdir().unwrap();
+        let unit = root.path().join("system.slice/quorate.service");
+        std::fs::create_dir_all(&unit).unwrap();
+        let limit_bytes = || cgroup_limit_bytes(root.path(), "0::/system.slice/quorate.service\n");
+        // A unit of systemd has its limits under its name, and a container has them at the root.
+        for group in [&unit, root.path()] {
+            for (max, high, expected) in [
+                ("900\n", "max\n", 900),
+                ("max\n", "700\n", 700),
+                ("900\n", "700\n", 700),
+                ("500\n", "700\n", 500),
+                ("max\n", "max\n", usize::MAX),
+            ] {
+                std::fs::write(group.join("memory.max"), max).unwrap();
+                std::fs::write(group.join("memory.high"), high).unwrap();
+                assert_eq!(limit_bytes(), Some(expected), "{group:?}: {max} {high}");
+            }
+        }
+    }
 
     #[test]
     fn process_has_some_memory() {
