@@ -79,6 +79,21 @@ pub const ETCD_VERSION: &str = "3.7.3";
 /// The version of the cluster and of its storage that clients see.
 pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";
 
+/// Returns the page `/version` of the client port and the peer port.
+pub(crate) fn versions_json(apply_level: u32) -> String {
+    // Scripts cut the first field from this line, so the fields have etcd's order.
+    format!(
+        concat!(
+            r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{cluster}","#,
+            r#""quorate":"{own}","level":{level}}}"#
+        ),
+        server = ETCD_VERSION,
+        cluster = ETCD_CLUSTER_VERSION,
+        own = env!("CARGO_PKG_VERSION"),
+        level = apply_level,
+    )
+}
+
 /// An invalid setting. The text names the setting and a valid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]

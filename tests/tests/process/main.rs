@@ -58,6 +58,7 @@ mod mistakes;
 mod mistyped_urls;
 mod newer_version;
 mod object_storage;
+mod peer_pages;
 mod pieces;
 mod plaintext;
 mod point_in_time;

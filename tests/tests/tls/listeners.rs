@@ -240,3 +240,28 @@ fn member_outlives_expired_and_corrupt_files() -> Outcome {
     assert_eq!(server.wait_ended(DEADLINE)?, Some(1), "a start has no last good files");
     Ok(())
 }
+
+#[test]
+fn pages_of_the_peer_port_are_only_for_peers() -> Outcome {
+    let files = TlsFiles::new()?;
+    let server = Server::start(&quorate().with_tls(&files))?;
+    let get = |path, caller: ClientTls| {
+        let connector = connector(&server.peer_url(), Some(&caller))?;
+        let page = runtime()?.block_on(connector.get_page(path, 1 << 20));
+        anyhow::Ok(page.map(|(status, body)| (status, String::from_utf8_lossy(&body).into_owned())))
+    };
+    let address = server.peer_url().trim_start_matches("https://").parse()?;
+    let peer = tls::client(&tls::leaf(&CA, "peer", &["127.0.0.1"]));
+    for (path, field) in [("/members", "clientURLs"), ("/version", "etcdserver")] {
+        let by_http1 = get(path, peer.clone())?.context("no page")?;
+        assert!(by_http1.0 == 200 && by_http1.1.contains(field), "{by_http1:?}");
+        assert_eq!(tls::get(address, path, &peer)?, by_http1);
+
+        // The same CA has signed the certificate of this client.
+        let refusal = get(path, tls::CLIENT.clone())?.context("no refusal")?;
+        assert!(refusal.0 == 403 && refusal.1.contains("is not that of a peer"), "{refusal:?}");
+        assert_eq!(tls::get(address, path, &tls::CLIENT)?, refusal);
+        assert_eq!(get(path, ClientTls::from_pem(CA.cert_pem.as_bytes(), None)?)?, None);
+    }
+    Ok(())
+}

@@ -29,6 +29,7 @@ mod identity;
 mod join;
 mod level;
 mod outgoing;
+mod pages;
 mod port;
 mod progress;
 mod queue;

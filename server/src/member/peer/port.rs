@@ -6,7 +6,7 @@
 //! A caller with a certificate gets no answer at all unless the certificate is that of a peer. `callers` has the one
 //! exception.
 //!
-//! Until then, the callers share a small budget of memory.
+//! Until then, the callers share a small budget of memory. The callers of [`pages`] never leave that budget.
 //!
 //! The check of the greeting only lifts limits. `service` still checks the caller of each request.
 
@@ -19,12 +19,14 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use http::{Request, Response};
+use http::header::CONTENT_TYPE;
+use http::{Request, Response, StatusCode, Version};
 use http_body::{Body, Frame};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
 use prost::Message as _;
 use quorate_proto::quoratepb::Greeting;
 use quorate_proto::quoratepb::peer_server::{PeerServer, SERVICE_NAME};
@@ -39,7 +41,7 @@ use super::callers::Invitation;
 use super::progress::Arrivals;
 use super::repair::TICKET_KEY;
 use super::service::{STARTING, Service};
-use super::{SILENCE_MAX, beat};
+use super::{SILENCE_MAX, beat, pages};
 use crate::member::net::{
     Acceptor, Account, ClientMemory, ClientThreads, ConnectionLimit, CountedBody, Intake, Listener,
     PrefixFirst, STRANGER_BYTES_MAX, Slot, Stream, caller_ip, seldom,
@@ -54,6 +56,8 @@ const FRAME_BYTES_MAX: u32 = 64 << 10;
 const PONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The largest message, or greeting, of a caller that is not admitted.
 const UNADMITTED_BYTES_MAX: usize = 64 << 10;
+/// The longest head of an HTTP/1 request, as in HTTP/2.
+const HEAD_BYTES_MAX: usize = 16 << 10;
 /// The buffer in which tonic encodes a reply.
 const REPLY_BUFFER_BYTES: usize = 8 << 10;
 /// The methods whose first message begins with a greeting.
@@ -67,8 +71,16 @@ pub(super) async fn serve(
     limit: ConnectionLimit,
     service: Service,
 ) -> Infallible {
-    let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-    http.timer(TokioTimer::new())
+    let mut http = auto::Builder::new(TokioExecutor::new());
+    // HTTP/1 has no pings, so `silent` would close an idle connection just while its client sends the next request.
+    http.http1()
+        .timer(TokioTimer::new())
+        .keep_alive(false)
+        .half_close(true)
+        .title_case_headers(true)
+        .max_buf_size(HEAD_BYTES_MAX);
+    http.http2()
+        .timer(TokioTimer::new())
         .max_frame_size(FRAME_BYTES_MAX)
         .initial_stream_window_size(WINDOW_BYTES)
         // Raft messages pass a state snapshot that waits for the disk.
@@ -188,16 +200,29 @@ fn answer(
     }
 }
 
+/// Any web page can make a browser send a POST by HTTP/1 to a plaintext port, and tonic would serve that as an RPC.
+fn is_rpc<B>(request: &Request<B>) -> bool {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    request.version() == Version::HTTP_2
+        && content_type.is_some_and(|name| name.as_bytes().starts_with(b"application/grpc"))
+}
+
 async fn route(
     service: Arc<Service>,
     caller: Arc<Caller>,
     mut request: Request<RequestBody>,
 ) -> Result<Response<tonic::body::Body>, Infallible> {
     let path = request.uri().path();
+    if !is_rpc(&request) {
+        let page = match caller.check_certificate(&service).await {
+            Ok(()) => pages::answer(&service, request.method(), path),
+            Err(refusal) => pages::error(StatusCode::FORBIDDEN, refusal.message()),
+        };
+        return Ok(page.map(tonic::body::Body::new));
+    }
     let of_repair = path.split_once(repair_server::SERVICE_NAME);
     let Some((_, method)) = of_repair.or(path.split_once(SERVICE_NAME)) else {
-        let reason = "this port is for other members; clients use --listen-client-urls";
-        return Ok(Status::unimplemented(reason).into_http());
+        return Ok(Status::unimplemented(pages::WRONG_PORT).into_http());
     };
     let is_listening = of_repair.is_none() && service.callers.are_awaited();
     if is_listening && GREETED.contains(&method) {

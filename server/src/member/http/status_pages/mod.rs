@@ -12,7 +12,7 @@ use http::header::{ALLOW, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Method, Response, StatusCode, Uri};
 use parking_lot::Mutex;
 
-use crate::config::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
+use crate::config::versions_json;
 use crate::member::runtime::Progress;
 use crate::member::runtime::handle::Handle;
 use crate::telemetry::Metrics;
@@ -72,7 +72,9 @@ impl StatusPages {
             _ if method != Method::GET => method_not_allowed(),
             Route::Health => self.health(&query).await,
             Route::Probe(probe, check) => self.probe(probe, check, &query).await,
-            Route::Version => self.version_page(),
+            Route::Version => {
+                page(StatusCode::OK, "application/json", versions_json(self.apply_level))
+            }
             Route::Disk => self.disk_page(),
         }
     }
@@ -96,21 +98,6 @@ impl StatusPages {
         let text = self.metrics.text();
         *self.rendered.lock() = Some((began, text.clone()));
         text
-    }
-
-    fn version_page(&self) -> Page {
-        // Scripts cut the first field from this line, so the fields have etcd's order.
-        let versions = format!(
-            concat!(
-                r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{cluster}","#,
-                r#""quorate":"{own}","level":{level}}}"#
-            ),
-            server = ETCD_VERSION,
-            cluster = ETCD_CLUSTER_VERSION,
-            own = env!("CARGO_PKG_VERSION"),
-            level = self.apply_level,
-        );
-        page(StatusCode::OK, "application/json", versions)
     }
 
     /// Tells load balancers and the operator whether clients should avoid this member. Only a minority ever fails here.
