@@ -38,7 +38,7 @@ pub struct SelfSigned {
     pub days: u32,
 }
 
-/// The kinds of connections that a listener accepts.
+/// The kinds of connections that a listener accepts, or that a member can dial.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Schemes {
     #[default]

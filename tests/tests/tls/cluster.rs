@@ -5,6 +5,7 @@ use std::net::TcpStream;
 
 use anyhow::Context as _;
 use quorate_harness::load::{Keys, PacedWriters, RetryingWriters, Session, connect};
+use quorate_harness::login::{Login, verdict};
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::tls::{self, CA, TlsFiles};
 use quorate_harness::process::{Ports, Program, Server};
@@ -138,7 +139,16 @@ fn with_schemes(url: &str, schemes: &[&str]) -> String {
 
 /// Restarts each member with these schemes on its peer port. The client port always accepts plaintext too.
 fn roll(cluster: &mut Cluster, files: &TlsFiles, schemes: &[&str]) -> Outcome {
-    for member in 0..3 {
+    restart_with_schemes(cluster, &[0, 1, 2], files, schemes)
+}
+
+fn restart_with_schemes(
+    cluster: &mut Cluster,
+    members: &[usize],
+    files: &TlsFiles,
+    schemes: &[&str],
+) -> Outcome {
+    for &member in members {
         let mut flags = vec![format!(
             "--listen-peer-urls={}",
             with_schemes(&cluster[member].peer_url(), schemes)
@@ -168,6 +178,46 @@ fn update_peer_urls(cluster: &Cluster, ids: &[u64], scheme: &str) -> Outcome {
             })
         })
     })
+}
+
+/// Lets the member `asked` change the scheme of the peer URL of `member`.
+fn update_scheme(cluster: &Cluster, asked: usize, member: usize, scheme: &str) -> Outcome {
+    let id = cluster.status(member)?.header.context("no header")?.member_id;
+    let url = cluster[member].peer_url().replace("https", "http");
+    let update = MemberUpdateRequest { id, peer_ur_ls: vec![with_schemes(&url, &[scheme])] };
+    Login::anonymous(&cluster[asked].url())?.send("Cluster/MemberUpdate", update)
+}
+
+#[test]
+fn update_to_tls_is_refused_while_a_member_reports_that_it_cannot_dial_it() -> Outcome {
+    let files = TlsFiles::new()?;
+    let mut cluster = Cluster::start_direct(&quorate().with(&[PATIENT]), 3)?;
+    for asked in 0..3 {
+        let refusal = verdict(update_scheme(&cluster, asked, 0, "https"));
+        for part in ["cannot dial with TLS", "(m1)", "(m2)", "Switch a running cluster to TLS"] {
+            assert!(refusal.contains(part) && !refusal.contains("(m0)"), "{refusal}");
+        }
+    }
+    assert!(
+        include_str!("../../../docs/security.md").contains("# Switch a running cluster to TLS")
+    );
+
+    restart_with_schemes(&mut cluster, &[0, 1], &files, &["http", "https"])?;
+    cluster.wait_connected()?;
+    let refusal = verdict(update_scheme(&cluster, 1, 0, "https"));
+    assert!(refusal.contains("(m2)") && !refusal.contains("(m1)"), "{refusal}");
+
+    // A silent member prevents no update.
+    cluster.terminate(2)?;
+    eventually("the URL is updated", || update_scheme(&cluster, 1, 0, "https").map(|()| true))
+}
+
+#[test]
+fn update_to_plaintext_is_refused_among_members_that_dial_only_tls() -> Outcome {
+    let files = TlsFiles::new()?;
+    let cluster = Cluster::start_direct(&quorate().with_tls(&files).with(&[PATIENT]), 2)?;
+    assert_refused(update_scheme(&cluster, 0, 0, "http"), "cannot dial with plaintext");
+    update_scheme(&cluster, 0, 0, "https")
 }
 
 #[test]

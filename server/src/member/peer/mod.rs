@@ -61,7 +61,7 @@ use crate::config::is_same_address;
 use crate::logic::consensus::Message;
 use crate::logic::state_machine::{Lineage, Member};
 use crate::member::runtime::handle::{
-    Asked, AskedLevel, Capture, PeerNetwork, Question, RequestError,
+    Asked, AskedLevel, AskedSchemes, Capture, PeerNetwork, Question, RequestError,
 };
 use crate::storage::data_dir::APPLY_LEVEL;
 use crate::telemetry::{Metrics, stages};
@@ -192,6 +192,12 @@ impl Peers {
         !members.iter().any(is_known) || 2 * disowning > voters
     }
 
+    /// Returns the connection for questions to a peer, while there is one.
+    fn channel_to(&self, id: u64) -> Option<Channel> {
+        let peer = self.shared.peers.read().get(&id).cloned()?;
+        peer.channel.read().as_ref().map(|connected| connected.channel.clone())
+    }
+
     fn label_of(&self, id: u64) -> String {
         self.shared.peers.read().get(&id).map(|peer| peer.label.read().clone()).unwrap_or_default()
     }
@@ -275,8 +281,7 @@ impl PeerNetwork for Peers {
     }
 
     fn ask(&self, member_id: u64, question: Question) -> Asked {
-        let peer = self.shared.peers.read().get(&member_id).cloned();
-        let channel = peer.and_then(|peer| Some(peer.channel.read().as_ref()?.channel.clone()));
+        let channel = self.channel_to(member_id);
         let (greeting, question) = (Some(self.greeting(member_id)), convert::question(question));
         let parent = stages::trace_for_peers().map(|trace| trace.as_parent());
         Box::pin(async move {
@@ -297,8 +302,7 @@ impl PeerNetwork for Peers {
     }
 
     fn apply_level(&self, member_id: u64) -> AskedLevel {
-        let peer = self.shared.peers.read().get(&member_id).cloned();
-        let channel = peer.and_then(|peer| Some(peer.channel.read().as_ref()?.channel.clone()));
+        let channel = self.channel_to(member_id);
         Box::pin(async move {
             let mut client = PeerClient::new(channel?).max_decoding_message_size(ANSWER_BYTES_MAX);
             let reply =
@@ -306,6 +310,15 @@ impl PeerNetwork for Peers {
                     .await;
             Some(reply.ok()?.ok()?.into_inner().apply_level)
         })
+    }
+
+    fn dialed_schemes(&self, member_id: u64) -> AskedSchemes {
+        if member_id == self.shared.member_id {
+            let own = self.shared.security.get().map(|security| security.dialed_schemes());
+            return Box::pin(std::future::ready(own));
+        }
+        let channel = self.channel_to(member_id);
+        Box::pin(async move { reports::ask_dialed_schemes(channel?).await })
     }
 
     fn set_lineage(&self, lineage: Lineage) {

@@ -7,6 +7,8 @@ use quorate_proto::quoratepb::{self as pb, PingReply, PingRequest};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
+use super::SILENCE_MAX;
+use crate::config::Schemes;
 use crate::logic::replica::{IndexCapacity, QuotaReport};
 use crate::member::runtime::handle::{Handle, MemoryReport};
 
@@ -27,13 +29,31 @@ pub(super) async fn ping(
     Ok(reply)
 }
 
-/// Returns the reports of this member.
-pub(super) fn ping_reply(handle: &Handle) -> PingReply {
+/// Asks a peer anew, because it may have restarted with other TLS flags since its last report.
+pub(super) async fn ask_dialed_schemes(channel: Channel) -> Option<Schemes> {
+    let mut client = PeerClient::new(channel);
+    let reply = tokio::time::timeout(SILENCE_MAX / 2, client.ping(PingRequest {})).await;
+    match reply.ok()?.ok()?.get_ref().dialed_schemes() {
+        pb::DialedSchemes::Unreported => None,
+        pb::DialedSchemes::Plaintext => Some(Schemes::Plaintext),
+        pb::DialedSchemes::Tls => Some(Schemes::Tls),
+        pb::DialedSchemes::Both => Some(Schemes::Both),
+    }
+}
+
+/// Returns the reports of this member, which dials its peers with `schemes`.
+pub(super) fn ping_reply(handle: &Handle, schemes: Schemes) -> PingReply {
     let MemoryReport { capacity, lacks_room } = handle.memory_report();
+    let schemes = match schemes {
+        Schemes::Plaintext => pb::DialedSchemes::Plaintext,
+        Schemes::Tls => pb::DialedSchemes::Tls,
+        Schemes::Both => pb::DialedSchemes::Both,
+    };
     PingReply {
         quota: Some(own_quota(handle)),
         index_capacity_bytes: capacity.0,
         lacks_index_memory: lacks_room,
+        dialed_schemes: schemes.into(),
     }
 }
 

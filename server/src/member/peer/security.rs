@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use tonic::Status;
 
 use super::{Peers, SILENCE_MAX};
-use crate::config::{host_of, is_tls};
+use crate::config::{Schemes, host_of, is_tls};
 use crate::logic::state_machine::Member;
 use crate::member::net::{Connector, DialedWith, Tls};
 use crate::member::runtime::handle::Handle;
@@ -96,6 +96,15 @@ impl PeerSecurity {
                     .to_owned())
             }
             _ => Ok(Dial { connector, files: None }),
+        }
+    }
+
+    /// Returns the schemes with which [`PeerSecurity::dial`] can connect.
+    pub(super) fn dialed_schemes(&self) -> Schemes {
+        match &self.tls {
+            None => Schemes::Plaintext,
+            Some(tls) if tls.config.accepts_plaintext => Schemes::Both,
+            Some(_) => Schemes::Tls,
         }
     }
 

@@ -377,7 +377,9 @@ impl PeerRpc for Service {
 
     async fn ping(&self, _: Request<PingRequest>) -> Result<Response<PingReply>, Status> {
         let handle = self.member.get().map(|member| &member.handle);
-        let mut reply = Response::new(handle.map(reports::ping_reply).unwrap_or_default());
+        let reports =
+            handle.map(|handle| reports::ping_reply(handle, self.security.dialed_schemes()));
+        let mut reply = Response::new(reports.unwrap_or_default());
         repair::write_report(handle, reply.metadata_mut());
         if let Some(report) = handle.and_then(|handle| handle.disks().own()) {
             disks::write(report, reply.metadata_mut());

@@ -7,6 +7,7 @@ use std::pin::Pin;
 use bytes::Bytes;
 
 use super::{RequestError, TimeToLive};
+use crate::config::Schemes;
 use crate::logic::consensus::Message;
 use crate::logic::mvcc::read::HashResult;
 use crate::logic::replica::{Capture, DigestQuestion, DigestReport};
@@ -41,7 +42,15 @@ pub trait PeerNetwork: Send + Sync {
     fn apply_level(&self, _member_id: u64) -> AskedLevel {
         Box::pin(async { None })
     }
+
+    /// Asks a member, which may be this one, with which schemes it can dial its peers.
+    fn dialed_schemes(&self, _member_id: u64) -> AskedSchemes {
+        Box::pin(async { None })
+    }
 }
+
+/// The schemes with which a member can dial, or `None` if the member does not report them.
+pub type AskedSchemes = Pin<Box<dyn Future<Output = Option<Schemes>> + Send>>;
 
 /// The level that a binary supports, or `None` if the member does not answer.
 pub type AskedLevel = Pin<Box<dyn Future<Output = Option<u32>> + Send>>;
