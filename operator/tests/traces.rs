@@ -149,7 +149,7 @@ fn variables_choose_between_tls_and_plaintext() {
     let [ca, cert, key] = ["trusted-ca-file", "cert-file", "key-file"].map(|flag| files.path(flag));
     for (scheme, has_tls) in [("https://", true), ("", true), ("", false)] {
         let collector = collector::Collector::start().unwrap();
-        let files = KeyFiles { cert: cert.clone(), key: key.clone() };
+        let files = Some(KeyFiles { cert: cert.clone(), key: key.clone() });
         let address = match has_tls {
             true => {
                 collector.listen_with_tls(PortSettings { files, ..Default::default() }).unwrap()

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::ServerConfig;
-use rustls::server::{Acceptor, NoServerSessionStorage};
+use rustls::server::{Acceptor, NoServerSessionStorage, ResolvesServerCertUsingSni};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::LazyConfigAcceptor;
 pub use tokio_rustls::server::TlsStream as ServerStream;
@@ -35,7 +35,8 @@ pub struct Dialing {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortSettings {
-    pub files: KeyFiles,
+    /// `None` for a port that only dials, because a proxy ends the TLS of its callers.
+    pub files: Option<KeyFiles>,
     /// Without a bundle no caller is asked for a certificate, and `crl` and `callers` have no effect.
     pub ca: Option<PathBuf>,
     pub crl: Option<PathBuf>,
@@ -47,7 +48,7 @@ pub struct PortSettings {
 /// The contents of all files of a port.
 #[derive(Clone, PartialEq, Eq)]
 struct Contents {
-    serving: (Source, Source),
+    serving: Option<(Source, Source)>,
     dialing: Option<(Source, Source)>,
     ca: Option<Source>,
     crl: Option<Source>,
@@ -60,7 +61,7 @@ impl Contents {
         };
         let dialing = settings.dialing.as_ref().and_then(|dialing| dialing.files.as_ref());
         Ok(Self {
-            serving: pair(&settings.files)?,
+            serving: settings.files.as_ref().map(pair).transpose()?,
             dialing: dialing.map(pair).transpose()?,
             ca: settings.ca.as_deref().map(Source::read).transpose()?,
             crl: settings.crl.as_deref().map(Source::read).transpose()?,
@@ -72,7 +73,7 @@ impl Contents {
 fn file_errors(settings: &PortSettings) -> Vec<TlsError> {
     let mut errors = Vec::new();
     let dialing = settings.dialing.as_ref().and_then(|dialing| dialing.files.as_ref());
-    for files in std::iter::once(&settings.files).chain(dialing) {
+    for files in settings.files.iter().chain(dialing) {
         let cert = Source::read(&files.cert).and_then(|cert| cert.certificates().map(|_| cert));
         let key = Source::read(&files.key).and_then(|key| key.key().map(|_| key));
         match (cert, key) {
@@ -92,9 +93,11 @@ fn file_errors(settings: &PortSettings) -> Vec<TlsError> {
 /// One consistent set of a port's certificate, key, CA bundle and CRL.
 pub struct PortTls {
     config: Arc<ServerConfig>,
-    identity: Identity,
+    serving: Option<Identity>,
     trust: Option<Arc<Trust>>,
-    dialer: Option<(ClientTls, Identity)>,
+    dialer: Option<ClientTls>,
+    /// The client certificate of `dialer`.
+    dialing: Option<Identity>,
 }
 
 /// A connection after its handshake.
@@ -116,7 +119,8 @@ pub struct Refused<S> {
 
 impl PortTls {
     fn new(settings: &PortSettings, contents: &Contents) -> Result<Self, TlsError> {
-        let identity = Identity::new(&contents.serving.0, &contents.serving.1)?;
+        let identity = |(cert, key): &(Source, Source)| Identity::new(cert, key);
+        let serving = contents.serving.as_ref().map(identity).transpose()?;
         let revoked = contents.crl.as_ref().map(Source::revoked_serials).transpose()?;
         let bundle = contents.ca.as_ref().map(Source::certificates).transpose()?;
         let trust = bundle.map(|bundle| Trust::new(bundle, revoked.unwrap_or_default()));
@@ -127,32 +131,40 @@ impl PortTls {
                 Some(verifier) => builder.with_client_cert_verifier(Arc::new(verifier)),
                 None => builder.with_no_client_auth(),
             };
-        let mut config = builder.with_cert_resolver(identity.resolver.clone());
+        let mut config = match &serving {
+            Some(serving) => builder.with_cert_resolver(serving.resolver.clone()),
+            // This resolver has no certificate, so each handshake fails.
+            None => builder.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new())),
+        };
         config.alpn_protocols = vec![b"h2".to_vec(), HTTP1.to_vec()];
         // A resumed session would skip the verification of the caller.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
 
-        let mut dialer = None;
-        if let Some(dialing) = &settings.dialing {
-            let own = contents.dialing.as_ref().map(|(cert, key)| Identity::new(cert, key));
-            let own = own.transpose()?.unwrap_or_else(|| identity.clone());
-            let servers =
-                (!dialing.skip_verify).then(|| trust.clone().map_or_else(Trust::of_system, Ok));
+        let (mut dialer, mut dialing) = (None, None);
+        if let Some(Dialing { skip_verify, .. }) = settings.dialing {
+            let own = contents.dialing.as_ref().map(identity).transpose()?;
+            dialing = own.or_else(|| serving.clone());
+            let servers = (!skip_verify).then(|| trust.clone().map_or_else(Trust::of_system, Ok));
             dialer =
-                Some((ClientTls::new(servers.transpose()?, Some(&own), &settings.protocols), own));
+                Some(ClientTls::new(servers.transpose()?, dialing.as_ref(), &settings.protocols));
         }
-        Ok(Self { config: Arc::new(config), identity, trust, dialer })
+        Ok(Self { config: Arc::new(config), serving, trust, dialer, dialing })
     }
 
-    pub fn certificate(&self) -> &Certificate {
-        &self.identity.leaf
+    /// Returns the certificates for serving and for dialing, as far as the port has them.
+    fn certificates(&self) -> impl Iterator<Item = &Certificate> {
+        self.serving.iter().chain(&self.dialing).map(|own| &own.leaf)
+    }
+
+    /// Returns the certificate for serving, or else that for dialing.
+    pub fn certificate(&self) -> Option<&Certificate> {
+        self.certificates().next()
     }
 
     /// Returns the first expiry of the certificates for serving and dialing, in Unix seconds.
-    pub fn not_after(&self) -> i64 {
-        let dialing = self.dialer.iter().map(|(_, own)| own.leaf.not_after);
-        dialing.fold(self.identity.leaf.not_after, i64::min)
+    pub fn not_after(&self) -> Option<i64> {
+        self.certificates().map(|certificate| certificate.not_after).min()
     }
 
     /// Returns the CA bundle.
@@ -162,14 +174,15 @@ impl PortTls {
 
     /// Returns the settings for dialing, if the port has [`PortSettings::dialing`].
     pub fn dialer(&self) -> Option<&ClientTls> {
-        self.dialer.as_ref().map(|(dialer, _)| dialer)
+        self.dialer.as_ref()
     }
 
     /// Returns why others would refuse a certificate of this port now.
     pub fn fault(&self) -> Option<TlsError> {
         // Members without a bundle ask for no client certificate.
-        let dialer = self.dialer.as_ref().filter(|_| self.trust.is_some());
-        self.identity.fault(Side::Server).or_else(|| dialer?.1.fault(Side::Client))
+        let dialing = self.dialing.as_ref().filter(|_| self.trust.is_some());
+        let of_serving = self.serving.as_ref().and_then(|serving| serving.fault(Side::Server));
+        of_serving.or_else(|| dialing?.fault(Side::Client))
     }
 
     /// Returns whether both sets have the same bundle and CRL.

@@ -32,7 +32,7 @@ fn read(name: &str) -> Vec<u8> {
 
 fn settings(own: &str, ca: &str, version: Version) -> PortSettings {
     PortSettings {
-        files: KeyFiles { cert: path(own), key: path(own) },
+        files: Some(KeyFiles { cert: path(own), key: path(own) }),
         ca: Some(path(ca)),
         protocols: Protocols::new(version, version, &[]).unwrap().0,
         ..PortSettings::default()
@@ -207,7 +207,9 @@ async fn wrong_or_missing_key_holds_up_no_revocation() {
         std::fs::copy(path(name), dir.path().join(file)).map(|_| dir.path().join(file)).unwrap()
     };
     let mut settings = settings("sec1", "ca", Version::Tls13);
-    (settings.files.key, settings.crl) = (copy("sec1", "key"), Some(copy("crl-empty", "crl")));
+    let key = copy("sec1", "key");
+    settings.files = Some(KeyFiles { cert: path("sec1"), key: key.clone() });
+    settings.crl = Some(copy("crl-empty", "crl"));
     let [mut reloader, mut keyless] = [(); 2].map(|()| Reloader::new(settings.clone()).unwrap());
     copy("p521", "key");
     copy("crl", "crl");
@@ -215,7 +217,7 @@ async fn wrong_or_missing_key_holds_up_no_revocation() {
     assert_outcome(reloader.poll(), "does not match", "key");
     assert_outcome(handshake(reloader.current(), &client("revoked", "ca")).await, "revoked", "CRL");
 
-    std::fs::remove_file(&settings.files.key).unwrap();
+    std::fs::remove_file(key).unwrap();
     assert_eq!([keyless.poll(), keyless.poll()], [Ok(false), Ok(true)]);
     std::fs::remove_file(settings.crl.unwrap()).unwrap();
     assert_eq!([keyless.poll().ok(), keyless.poll().ok()], [Some(false), None]);
@@ -400,7 +402,7 @@ fn reload_keeps_the_last_good_files() {
     };
     write("expired", "expired");
     let mut reloader =
-        Reloader::new(PortSettings { files: files.clone(), ..Default::default() }).unwrap();
+        Reloader::new(PortSettings { files: Some(files.clone()), ..Default::default() }).unwrap();
     for [cert, key, outcome, in_use] in [
         ["sec1", "sec1", OK, "sec1"],
         ["p521", "sec1", "does not match", "sec1"],
@@ -410,7 +412,7 @@ fn reload_keeps_the_last_good_files() {
         write(cert, key);
         assert_eq!(reloader.poll(), Ok(false), "the files may be half written");
         assert_outcome(reloader.poll(), outcome, cert);
-        assert_eq!(reloader.current().certificate().common_name, in_use);
+        assert_eq!(reloader.current().certificate().unwrap().common_name, in_use);
     }
     assert_eq!(reloader.poll(), Ok(false));
 }

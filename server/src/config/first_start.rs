@@ -210,7 +210,8 @@ fn srv(settings: &Settings) -> SrvConfig {
     SrvConfig {
         domain: settings.text(SRV).to_owned(),
         suffix: settings.text("discovery-srv-name").to_owned(),
-        trusts_public_cas: settings.is_set("peer-cert-file")
+        trusts_public_cas: (settings.is_set("peer-cert-file")
+            || super::tls::PEER.is_behind_proxy(settings))
             && !settings.is_set("peer-trusted-ca-file"),
     }
 }

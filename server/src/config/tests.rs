@@ -639,6 +639,46 @@ fn unused_tls_flags_warn_unless_they_protect() {
 }
 
 #[test]
+fn peer_files_serve_only_for_dialing_behind_a_proxy() {
+    const PROXY: &str =
+        "--listen-peer-urls http://localhost:2380 --initial-advertise-peer-urls https://a:1";
+    const CA: &str = "--peer-trusted-ca-file a";
+    let forgetful = load_with(&format!("--initial-advertise-peer-urls https://a:1 {CA}"), &[]);
+    assert!(forgetful.unwrap_err().to_string().contains("https:// URL in --listen-peer-urls"));
+    for (flags, client_cert) in [
+        ("", None),
+        (CA, None),
+        ("--peer-trusted-ca-file a --peer-cert-file c --peer-key-file k", Some("c")),
+        (
+            "--peer-client-cert-file d --peer-client-key-file k --listen-peer-urls unix://s",
+            Some("d"),
+        ),
+    ] {
+        let Config { listen, notices, .. } = config(&format!("{PROXY} {flags}"));
+        let port = listen.tls.peer.expect(flags).settings;
+        let dialing = port.dialing.expect(flags);
+        assert!(port.files.is_none() && !dialing.skip_verify, "{flags}");
+        assert_eq!(dialing.files.map(|files| files.cert), client_cert.map(Into::into));
+        assert!(notices.iter().any(|notice| notice.contains("checks no caller")), "{notices:?}");
+    }
+    for flags in [
+        "--peer-client-cert-auth",
+        "--peer-crl-file r",
+        "--peer-cert-allowed-cn x",
+        "--peer-cert-allowed-hostname x",
+        "--peer-auto-tls",
+        // These members have no proxy, or callers can go around it.
+        "--listen-peer-urls http://0.0.0.0:2",
+        "--listen-peer-urls http://127.0.0.1:2,http://10.0.0.1:2",
+        "--listen-peer-urls http://127.0.0.1:2 --initial-advertise-peer-urls https://127.0.0.1:2",
+        "--initial-advertise-peer-urls http://a:2,https://a:1",
+    ] {
+        let error = load_with(&format!("{PROXY} {CA} {flags}"), &[]).expect_err(flags).to_string();
+        assert!(error.contains("needs an https:// URL"), "{flags}: {error}");
+    }
+}
+
+#[test]
 fn all_faults_are_reported_at_once() {
     let text = "max-wals: many\nheartbeat-interval: 0\nmax-txn-ops: 0\nmax-request-bytes: 0\nca-file: a\n\
                 listen-peer-urls: https://127.0.0.1:2\npeer-transport-security: {cert-file: /missing}\n\

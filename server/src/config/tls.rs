@@ -48,6 +48,11 @@ pub enum Schemes {
 }
 
 impl PortConfig {
+    /// Returns the certificate that the member makes itself, and its files.
+    pub(crate) fn self_signed_files(&self) -> Option<(&SelfSigned, &KeyFiles)> {
+        self.self_signed.as_ref().zip(self.settings.files.as_ref())
+    }
+
     /// Returns the schemes with which `flag` lists `addr`.
     pub fn schemes(&self, flag: &str, addr: &ListenAddr) -> Schemes {
         let lists = |is_tls| {
@@ -82,6 +87,27 @@ pub(super) struct Flags {
 impl Flags {
     pub(super) fn serves_tls(&self, settings: &Settings) -> bool {
         self.listen.iter().flat_map(|name| settings.urls(name)).any(Url::is_tls)
+    }
+
+    /// Returns whether a proxy on this machine ends the TLS of the peer port: peers dial only TLS URLs, at which the member
+    /// does not listen itself, and its plaintext cannot leave the machine. The member then needs TLS only for dialing.
+    ///
+    /// The default listener is on loopback too. It does not count, because its user has more likely forgotten the flag, and
+    /// would believe in a mutual TLS that the port lacks.
+    pub(super) fn is_behind_proxy(&self, settings: &Settings) -> bool {
+        let listened = || api_urls(settings, self).filter_map(|url| url.listen_addr().ok());
+        let is_of_proxy = |url: &Url| {
+            url.is_tls() && !url.listen_addr().is_ok_and(|addr| listened().any(|own| own == addr))
+        };
+        let advertised = settings.urls(self.advertise);
+        let is_local = !self.serves_tls(settings) && !listened().any(|addr| is_remote(&addr));
+        let has_proxy = !advertised.is_empty() && advertised.iter().all(is_of_proxy);
+        self.port == PEER.port && !settings.is_default(self.listen[0]) && is_local && has_proxy
+    }
+
+    /// Returns whether the member serves or dials this port with TLS.
+    fn uses_tls(&self, settings: &Settings) -> bool {
+        self.serves_tls(settings) || self.is_behind_proxy(settings)
     }
 
     /// Returns whether the member makes the certificate. As in etcd, given files take precedence.
@@ -156,7 +182,9 @@ pub(super) fn read(
     if let Some(PortConfig { settings: port, self_signed, .. }) = &mut peer {
         let skip_verify = self_signed.is_some();
         let files = key_files(settings, DIAL_CERT, DIAL_KEY).filter(|_| !skip_verify);
-        port.dialing = Some(Dialing { files, skip_verify });
+        // Behind a proxy no caller gets the port's certificate, so it needs only the usage of a client.
+        let unserved = port.files.take_if(|_| PEER.is_behind_proxy(settings));
+        port.dialing = Some(Dialing { files: files.or(unserved), skip_verify });
     }
     warn_of_open_ports(settings, notices);
     let is_waived = [PEER_NAMES, PEER_HOSTS, SKIP_SAN].iter().any(|name| settings.is_set(name));
@@ -179,12 +207,15 @@ fn check_combinations(settings: &Settings, notices: &mut Vec<String>) {
         }
     }
     for flags in [CLIENT, PEER] {
-        match flags.serves_tls(settings) {
-            true => check_tls_port(settings, &flags, notices),
-            false => check_plaintext_port(settings, &flags, notices),
+        if flags.serves_tls(settings) {
+            check_tls_port(settings, &flags, notices);
+        } else if flags.is_behind_proxy(settings) {
+            check_proxied_port(settings, &flags);
+        } else {
+            check_plaintext_port(settings, &flags, notices);
         }
     }
-    let has_peer_files = PEER.serves_tls(settings) && !PEER.is_self_signed(settings);
+    let has_peer_files = PEER.uses_tls(settings) && !PEER.is_self_signed(settings);
     if has_peer_files {
         check_pair(settings, DIAL_CERT, DIAL_KEY);
     }
@@ -194,13 +225,14 @@ fn check_combinations(settings: &Settings, notices: &mut Vec<String>) {
     }
 
     // Each of these flags only relaxes or tunes a protection that is off.
-    let has_tls = CLIENT.serves_tls(settings) || PEER.serves_tls(settings);
+    let has_tls = CLIENT.uses_tls(settings) || PEER.uses_tls(settings);
+    let checks_peers = settings.is_set(PEER.ca) && !PEER.is_behind_proxy(settings);
     let is_self_signed = CLIENT.is_self_signed(settings) || PEER.is_self_signed(settings);
     let unused: [(&[&str], bool, &str); 5] = [
         (&["cipher-suites", "tls-min-version", "tls-max-version"], has_tls, "no port uses TLS"),
         (&[VALIDITY], is_self_signed, "no certificate is self-signed"),
         (&[DIAL_CERT, DIAL_KEY], has_peer_files, "the peer port uses no certificate files"),
-        (&[SKIP_SAN], settings.is_set(PEER.ca), "the peer port has no CA file"),
+        (&[SKIP_SAN], checks_peers, "the peer port asks no caller for a certificate"),
         (&[OPTIONAL], settings.is_set(CLIENT.ca), "the client port has no CA file"),
     ];
     for (names, _, reason) in unused.into_iter().filter(|(_, is_used, _)| !is_used) {
@@ -226,6 +258,18 @@ fn check_tls_port(settings: &Settings, flags: &Flags, notices: &mut Vec<String>)
     }
 }
 
+/// Refuses the flags that would keep callers out, because only the proxy sees their certificates.
+fn check_proxied_port(settings: &Settings, flags: &Flags) {
+    check_pair(settings, flags.cert, flags.key);
+    let rule = format!(
+        "needs an https:// URL in {}; add one, or remove this setting, and leave the callers to the proxy that ends TLS",
+        settings.label(flags.listen[0])
+    );
+    // A self-signed certificate would also make the member dial without verifying its peers.
+    let refused = flags.caller_checks().into_iter().chain([flags.auto]);
+    refused.filter(|name| settings.is_set(name)).for_each(|name| settings.refuse(name, &rule));
+}
+
 /// Refuses the flags that would keep callers out, and certificates if the plaintext could leave this machine.
 fn check_plaintext_port(settings: &Settings, flags: &Flags, notices: &mut Vec<String>) {
     let listen = settings.label(flags.listen[0]);
@@ -245,7 +289,7 @@ fn check_plaintext_port(settings: &Settings, flags: &Flags, notices: &mut Vec<St
     warn_of_no_effect(settings, &encryption, &format!("{listen} has no https:// URL"), notices);
 }
 
-/// Returns whether the flags name a peer URL with TLS, such as that of a proxy.
+/// Returns whether the flags name a peer URL with TLS.
 fn dials_tls(settings: &Settings) -> bool {
     let mut urls = ["join", PEER.advertise].into_iter().flat_map(|name| settings.urls(name));
     urls.any(Url::is_tls) || settings.text("initial-cluster").contains("https://")
@@ -269,7 +313,7 @@ fn warn_of_no_effect(settings: &Settings, names: &[&str], reason: &str, notices:
 
 /// Adds the files that the next start could not open to the faults of a configuration.
 pub(super) fn check_files_exist(settings: &Settings) {
-    for flags in [CLIENT, PEER].iter().filter(|flags| flags.serves_tls(settings)) {
+    for flags in [CLIENT, PEER].iter().filter(|flags| flags.uses_tls(settings)) {
         for name in [flags.cert, flags.key, flags.ca, flags.crl] {
             if let Some(path) = path(settings, name)
                 && let Err(error) = path.metadata()
@@ -329,7 +373,7 @@ fn port(
     data_dir: &Path,
     protocols: &Protocols,
 ) -> Option<PortConfig> {
-    if !flags.serves_tls(settings) {
+    if !flags.uses_tls(settings) {
         return None;
     }
     let urls = listen_urls(settings, flags);
@@ -343,7 +387,8 @@ fn port(
     let generated = |name| data_dir.join("fixtures").join(flags.port).join(name);
     let generated = KeyFiles { cert: generated("cert.pem"), key: generated("key.pem") };
     let port = PortSettings {
-        files: key_files(settings, flags.cert, flags.key).unwrap_or(generated),
+        files: key_files(settings, flags.cert, flags.key)
+            .or(self_signed.is_some().then_some(generated)),
         ca: path(settings, flags.ca),
         crl: path(settings, flags.crl),
         callers: Callers {
@@ -375,6 +420,15 @@ fn warn_of_open_ports(settings: &Settings, notices: &mut Vec<String>) {
         (CLIENT, "read and change all keys, unless authentication is on"),
         (PEER, "take over the cluster"),
     ] {
+        if flags.is_behind_proxy(settings) {
+            notices.push(format!(
+                "the {} port checks no caller, so every local process, and every caller of the proxy at {}, can {danger}; let \
+                 the proxy require client certificates",
+                flags.port,
+                settings.label(flags.advertise)
+            ));
+            continue;
+        }
         let has_ca = settings.is_set(flags.ca);
         let unchecked = api_urls(settings, &flags).filter(|url| !(has_ca && url.is_tls()));
         if let Some(addr) =

@@ -31,15 +31,17 @@ pub(crate) fn check_files(
 ) -> Result<Vec<String>, ServerError> {
     let (tls, mut warnings) = (&config.listen.tls, Vec::new());
     for port in [&tls.client, &tls.peer].into_iter().flatten() {
-        let PortConfig { settings, self_signed, .. } = port;
-        if self_signed.is_none() {
+        let settings = &port.settings;
+        let Some((_, files)) = port.self_signed_files() else {
             // Clients may skip the verification, so the start goes on too.
             let fault = Reloader::new(settings.clone())?.current().fault();
             warnings.extend(fault.map(|fault| format!("others may refuse {fault}")));
-        } else if super::tls::has_usable_pair(&settings.files) {
+            continue;
+        };
+        if super::tls::has_usable_pair(files) {
             Reloader::new(settings.clone())?;
         } else {
-            let path = settings.files.cert.with_file_name("");
+            let path = files.cert.with_file_name("");
             check_creatable(&path, true)
                 .map_err(|error| ServerError::SelfSigned { path, error })?;
             for path in settings.ca.iter().chain(&settings.crl) {
@@ -114,6 +116,8 @@ fn check_peer_certificates(
     settings: &PortSettings,
     hosts: &[&str],
 ) -> Result<Option<String>, ServerError> {
+    // Behind a proxy, the peers get the certificate of that proxy.
+    let Some(serving) = &settings.files else { return Ok(None) };
     let Some(reason) = try_handshake(settings, hosts)? else { return Ok(None) };
     let cas = settings.ca.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
     let is_trusted = |it: &Certificate| cas.iter().any(|ca| ca == it || it.is_signed_by(ca));
@@ -130,7 +134,7 @@ fn check_peer_certificates(
     let dialing = settings.dialing.as_ref().filter(|_| settings.ca.is_some());
     let dialing = dialing.and_then(|dialing| dialing.files.as_ref());
     let mut foreign = None;
-    for KeyFiles { cert: path, .. } in std::iter::once(&settings.files).chain(dialing) {
+    for KeyFiles { cert: path, .. } in std::iter::once(serving).chain(dialing) {
         let chain = read_certificates(path)?;
         if chain.iter().any(is_trusted) {
             continue;
@@ -140,7 +144,7 @@ fn check_peer_certificates(
         }
         foreign.get_or_insert(path);
     }
-    let path = foreign.ok_or_else(|| refusal(&settings.files.cert, &reason))?;
+    let path = foreign.ok_or_else(|| refusal(&serving.cert, &reason))?;
     Ok(Some(format!(
         "this member does not trust the issuer of {}; check that --peer-trusted-ca-file of each peer has that CA",
         path.display()

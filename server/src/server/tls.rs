@@ -21,8 +21,8 @@ use crate::telemetry::Metrics;
 pub(super) fn start(config: &Config, metrics: &Arc<Metrics>) -> Result<TlsPorts, ServerError> {
     let start = |name, port: &Option<PortConfig>| -> Result<_, ServerError> {
         let Some(port) = port else { return Ok(None) };
-        if let Some(wanted) = &port.self_signed {
-            self_sign(&config.member, wanted, &port.settings.files)?;
+        if let Some((wanted, files)) = port.self_signed_files() {
+            self_sign(&config.member, wanted, files)?;
         }
         let reloader = Reloader::new(port.settings.clone())?;
         Ok(Some(Tls::start(name, port.clone(), reloader, Arc::clone(metrics))?))
@@ -38,12 +38,13 @@ pub(super) fn start(config: &Config, metrics: &Arc<Metrics>) -> Result<TlsPorts,
 
 /// Returns whether [`start`] has to write a certificate into the data directory.
 pub(super) fn must_self_sign(config: &Config) -> bool {
-    let mut ports = [&config.listen.tls.client, &config.listen.tls.peer].into_iter().flatten();
-    ports.any(|port| port.self_signed.is_some() && !has_usable_pair(&port.settings.files))
+    let ports = [&config.listen.tls.client, &config.listen.tls.peer].into_iter().flatten();
+    ports.filter_map(PortConfig::self_signed_files).any(|(_, files)| !has_usable_pair(files))
 }
 
 pub(super) fn has_usable_pair(files: &KeyFiles) -> bool {
-    let found = Reloader::new(PortSettings { files: files.clone(), ..PortSettings::default() });
+    let found =
+        Reloader::new(PortSettings { files: Some(files.clone()), ..PortSettings::default() });
     found.is_ok_and(|found| found.current().fault().is_none())
 }
 

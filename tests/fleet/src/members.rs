@@ -158,7 +158,9 @@ fn load_tls(directory: &Path, leaf: &str, bundle: &str) -> anyhow::Result<Arc<Po
     let file = |extension| directory.join(leaf).with_extension(extension);
     let files = KeyFiles { cert: file("crt"), key: file("key") };
     let ca = Some(directory.join(bundle));
-    Ok(Reloader::new(PortSettings { files, ca, ..PortSettings::default() })?.current().clone())
+    Ok(Reloader::new(PortSettings { files: Some(files), ca, ..PortSettings::default() })?
+        .current()
+        .clone())
 }
 
 struct Cluster {
@@ -190,8 +192,8 @@ impl Member {
 
     fn status(&self) -> pb::StatusResponse {
         let describe = |tls: &PortTls| pb::TlsStatus {
-            fingerprint: tls.certificate().fingerprint.clone(),
-            not_after: tls.not_after(),
+            fingerprint: tls.certificate().map(|own| own.fingerprint.clone()).unwrap_or_default(),
+            not_after: tls.not_after().unwrap_or_default(),
             trusted: tls.trusted().iter().map(|ca| ca.fingerprint.clone()).collect(),
             ..pb::TlsStatus::default()
         };

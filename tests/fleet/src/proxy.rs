@@ -85,7 +85,7 @@ impl Proxy {
 
     /// Serves TLS, so that each connection costs the operator as much as a connection to the API server.
     pub(crate) async fn serve(self: Arc<Self>, files: KeyFiles) -> anyhow::Result<()> {
-        let tls = Reloader::new(PortSettings { files, ..PortSettings::default() })?;
+        let tls = Reloader::new(PortSettings { files: Some(files), ..PortSettings::default() })?;
         let listener = TcpListener::bind(ADDRESS).await?;
         loop {
             let (socket, _) = listener.accept().await?;

@@ -13,7 +13,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use parking_lot::Mutex;
-use quorate_transport::{PortSettings, Reloader};
+use quorate_transport::PortSettings;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
@@ -93,22 +93,7 @@ impl Collector {
     /// # Errors
     /// A file is unusable, or there is no free port.
     pub fn listen_with_tls(&self, settings: PortSettings) -> anyhow::Result<SocketAddr> {
-        let tls = Arc::clone(Reloader::new(settings)?.current());
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))?;
-        let address = listener.local_addr()?;
-        let plain_address = self.address;
-        let serve = async move {
-            while let Ok((socket, _)) = listener.accept().await {
-                let Ok(mut accepted) = tls.accept(socket).await else { continue };
-                tokio::spawn(async move {
-                    let mut plain = tokio::net::TcpStream::connect(plain_address).await?;
-                    tokio::io::copy_bidirectional(&mut accepted.stream, &mut plain).await
-                });
-            }
-        };
-        std::thread::spawn(move || runtime.block_on(serve));
-        Ok(address)
+        crate::process::tls::proxy(settings, self.address)
     }
 }
 

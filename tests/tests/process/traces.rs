@@ -226,8 +226,11 @@ fn variables_reach_a_collector_with_mutual_tls_and_headers() -> Outcome {
         format!("CLIENT_KEY={}", key.display()),
         HEADERS.to_owned(),
     ];
-    let settings =
-        PortSettings { files: KeyFiles { cert, key }, ca: Some(ca), ..PortSettings::default() };
+    let settings = PortSettings {
+        files: Some(KeyFiles { cert, key }),
+        ca: Some(ca),
+        ..PortSettings::default()
+    };
     variables.push(format!("ENDPOINT=https://{}", collector.listen_with_tls(settings)?));
     let variables: Vec<&str> = variables.iter().map(String::as_str).collect();
     let program = quorate().with(&["--enable-distributed-tracing", "--log-level=debug"]);

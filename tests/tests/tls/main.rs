@@ -3,6 +3,7 @@
 mod cluster;
 mod commands;
 mod listeners;
+mod proxies;
 
 use std::path::Path;
 use std::time::{Duration, Instant};

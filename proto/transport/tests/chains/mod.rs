@@ -165,10 +165,10 @@ async fn each_form_serves_and_dials() {
         let dialer = ClientTls::from_pem(root.as_bytes(), own).unwrap();
         for version in VERSIONS {
             let port = port(PortSettings {
-                files: KeyFiles {
+                files: Some(KeyFiles {
                     cert: write("crt", &pair.cert_pem),
                     key: write("key", &pair.key_pem),
-                },
+                }),
                 ca: Some(write("ca", &root)),
                 ..settings("sec1", "ca", version)
             });

@@ -44,8 +44,8 @@ pub(crate) struct MaintenanceService {
 fn tls_status(tls: &Tls, of_old_scheme: usize) -> TlsStatus {
     let files = tls.current();
     TlsStatus {
-        fingerprint: files.certificate().fingerprint.clone(),
-        not_after: files.not_after(),
+        fingerprint: files.certificate().map(|own| own.fingerprint.clone()).unwrap_or_default(),
+        not_after: files.not_after().unwrap_or_default(),
         trusted: files.trusted().iter().map(|ca| ca.fingerprint.clone()).collect(),
         accepts_plaintext: tls.config.accepts_plaintext,
         stale_connections: (tls.stale_connections(&files) + of_old_scheme)

@@ -147,7 +147,9 @@ impl Tls {
     }
 
     fn publish(&self, files: &Arc<PortTls>, metrics: &Metrics) {
-        metrics.tls.certificate_expiry.with_label_values(&[self.port]).set(files.not_after());
+        if let Some(first) = files.not_after() {
+            metrics.tls.certificate_expiry.with_label_values(&[self.port]).set(first);
+        }
         if let Some(last) = files.trusted().iter().map(|ca| ca.not_after).max() {
             metrics.tls.ca_expiry.with_label_values(&[self.port]).set(last);
         }
@@ -156,7 +158,8 @@ impl Tls {
             *current = Arc::clone(files);
             is_trust_new
         });
-        let (fingerprint, trusted_cas) = (&files.certificate().fingerprint, files.trusted().len());
+        let fingerprint = files.certificate().map(|own| own.fingerprint.as_str());
+        let trusted_cas = files.trusted().len();
         tracing::info!(port = self.port, fingerprint, trusted_cas, "loaded the TLS files");
     }
 }

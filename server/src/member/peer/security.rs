@@ -13,7 +13,8 @@
 //!    address too, and a certificate without SANs fails.
 //!    A starting member knows only the hosts in its flags, so it may log a refusal until it has recovered.
 //!
-//! A member that dials checks the CA and the host of the URL, but no allow list.
+//! A member that dials checks the CA and the host of the URL, but no allow list. Behind a proxy that ends TLS, a member only
+//! dials with TLS, and the proxy has to check the callers.
 
 use std::ffi::CStr;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -4,13 +4,13 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use http_body::Body as _;
 use quorate_transport::issue::{self, Leaf, Pair, Usage, Validity};
-use quorate_transport::{ClientTls, Connector};
+use quorate_transport::{ClientTls, Connector, PortSettings, Reloader};
 use tempfile::TempDir;
 use tonic::body::Body;
 use tonic::codegen::Service as _;
@@ -77,6 +77,25 @@ impl TlsFiles {
             files.map(|file| format!("--{}={}", file.file_name().display(), file.path().display()));
         flags.chain(["--client-cert-auth", "--peer-client-cert-auth"].map(str::to_owned)).collect()
     }
+}
+
+/// Starts a proxy on a free port that ends TLS, and forwards the plaintext to `plain_address`. Returns its address.
+pub fn proxy(settings: PortSettings, plain_address: SocketAddr) -> anyhow::Result<SocketAddr> {
+    let tls = Arc::clone(Reloader::new(settings)?.current());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))?;
+    let address = listener.local_addr()?;
+    let serve = async move {
+        while let Ok((socket, _)) = listener.accept().await {
+            let Ok(mut accepted) = tls.accept(socket).await else { continue };
+            tokio::spawn(async move {
+                let mut plain = tokio::net::TcpStream::connect(plain_address).await?;
+                tokio::io::copy_bidirectional(&mut accepted.stream, &mut plain).await
+            });
+        }
+    };
+    std::thread::spawn(move || runtime.block_on(serve));
+    Ok(address)
 }
 
 /// Sends a GET over TLS and HTTP/2, and returns status and body.
