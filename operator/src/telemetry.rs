@@ -1,13 +1,8 @@
 //! Logs, and traces for an OpenTelemetry collector. Each reconcile is a trace that shows its steps.
 
-use std::fmt::{Debug, Formatter};
-
 use opentelemetry::trace::{TraceContextExt as _, TracerProvider as _};
-use opentelemetry_otlp::{SpanExporter, WithTonicConfig as _};
-use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::error::OTelSdkResult;
-use opentelemetry_sdk::trace::{self, SdkTracerProvider, SpanData};
-use quorate_transport::{Connector, collector};
+use opentelemetry_sdk::trace::SdkTracerProvider;
+use quorate_transport::{Exporter, collector};
 use tonic::Request;
 use tracing::{Level, Span, Subscriber};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
@@ -25,7 +20,7 @@ pub struct UnusableCollector {
 
 /// Returns the URL of the collector that the flag names, or else OpenTelemetry's variables.
 pub fn collector_url(flag: Option<&str>) -> Option<String> {
-    let variable = |name: &str| std::env::var(name).ok();
+    let variable = collector::process_variable;
     match flag {
         Some("") => None,
         Some(endpoint) => Some(collector::url_of(endpoint, variable)),
@@ -41,40 +36,9 @@ pub fn collector_url(flag: Option<&str>) -> Option<String> {
 pub fn traces_to(url: &str) -> Result<SdkTracerProvider, UnusableCollector> {
     let unusable =
         |reason| UnusableCollector { address: collector::without_credentials(url), reason };
-    let connector = collector::connector(url).map_err(unusable)?;
-    let connector = connector.with(|endpoint| endpoint.timeout(collector::SEND_TIMEOUT));
-    let otlp = SpanExporter::builder().with_tonic().with_channel(connector.connect_lazy()).build();
-    let otlp = otlp.map_err(|error| unusable(error.to_string()))?;
-    let resource = Resource::builder().with_service_name("quorate-operator").build();
-    let provider = SdkTracerProvider::builder().with_batch_exporter(Exporter { otlp, connector });
-    Ok(provider.with_resource(resource).build())
-}
-
-/// Logs why spans do not arrive. After a failed TLS handshake, only the connector knows the cause and the remedy.
-struct Exporter {
-    otlp: SpanExporter,
-    connector: Connector,
-}
-
-impl Debug for Exporter {
-    fn fmt(&self, formatter: &mut Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Exporter").finish_non_exhaustive()
-    }
-}
-
-impl trace::SpanExporter for Exporter {
-    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let spans = batch.len();
-        if let Err(error) = self.otlp.export(batch).await {
-            let error = self.connector.handshake_failure().unwrap_or_else(|| error.to_string());
-            tracing::warn!(spans, error, "cannot send spans to the collector; dropping them");
-        }
-        Ok(())
-    }
-
-    fn set_resource(&mut self, resource: &Resource) {
-        self.otlp.set_resource(resource);
-    }
+    let exporter = Exporter::new(url).map_err(unusable)?;
+    let resource = collector::resource().with_service_name("quorate-operator").build();
+    Ok(SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build())
 }
 
 /// Returns a request for a member that continues the current trace, if that trace is sampled.

@@ -111,6 +111,7 @@ impl Operator {
             .env_clear()
             .env("KUBECONFIG", kubeconfig.path())
             .env("OTEL_BSP_SCHEDULE_DELAY", "50")
+            .env("OTEL_RESOURCE_ATTRIBUTES", "site=north%20east")
             .envs(
                 variables.iter().map(|(name, value)| (format!("OTEL_EXPORTER_OTLP_{name}"), value)),
             )
@@ -187,4 +188,23 @@ fn operator_warns_and_runs_with_a_collector_that_it_cannot_use() {
             operator.log
         );
     }
+}
+
+#[test]
+fn operator_reads_the_variables_as_members_do_and_logs_a_refusal() {
+    let collector = collector::Collector::start().unwrap();
+    collector.refuse(Some(tonic::Status::unauthenticated("the key hunter2 has expired")));
+    let variables = [
+        ("ENDPOINT", &*format!("dns:///{}", collector.address())),
+        ("INSECURE", "true"),
+        ("HEADERS", "x-api-key=hunter2"),
+        ("TRACES_HEADERS", ""),
+    ];
+    let mut operator = Operator::start(&variables).unwrap();
+    operator.wait(|log| log.contains("Unauthenticated: the key *** has expired"));
+    collector.refuse(None);
+    operator.wait(|_| !collector.take().is_empty());
+    assert_eq!(collector.header("x-api-key").as_deref(), Some("hunter2"));
+    assert_eq!(collector.resource_attribute("site"), "north east");
+    assert!(!operator.log.contains("hunter2"), "{}", operator.log);
 }

@@ -5,7 +5,7 @@
 //! - `trust` verifies the other side in both directions. `exceptions` and `fallback` accept what only Go would,
 //!   `names` compares hosts, and `diagnosis` explains a refusal.
 //! - [`issue`] makes certificates, and [`Certificate`] reads them.
-//! - [`collector`] finds and dials an OpenTelemetry collector.
+//! - [`collector`] finds and dials an OpenTelemetry collector, and an [`Exporter`] sends spans to it.
 //! - [`serve_pages`] serves the status pages of the operator and the archiver.
 
 mod certificate;
@@ -16,6 +16,7 @@ mod diagnosis;
 mod dialed;
 mod error;
 mod exceptions;
+mod exporter;
 mod fallback;
 pub mod issue;
 mod names;
@@ -30,6 +31,7 @@ pub use certificate::{Certificate, unix_now};
 pub use client::{ClientFiles, ClientTls};
 pub use connector::Connector;
 pub use error::TlsError;
+pub use exporter::Exporter;
 pub use port::{
     Accepted, Dialing, KeyFiles, PortSettings, PortTls, Refused, Reloader, ServerStream,
 };

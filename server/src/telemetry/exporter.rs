@@ -3,8 +3,6 @@
 //! The threads of a member only append their spans to a queue, and a thread of its own sends them. So a slow or
 //! unreachable collector delays no request. The SDK's queue counts spans, whose size callers can choose through their
 //! keys. This one counts bytes, and drops new spans while it is full.
-//!
-//! The OTLP library reads the variables for headers. It never logs the value of a header.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, mpsc};
@@ -12,13 +10,12 @@ use std::thread;
 use std::time::Duration;
 
 use opentelemetry::{Context, KeyValue, Value};
-use opentelemetry_otlp::{ExporterBuildError, SpanExporter, WithTonicConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
 use opentelemetry_sdk::trace::{Span, SpanData, SpanExporter as _, SpanProcessor};
 use parking_lot::Mutex;
-use quorate_transport::Connector;
-use quorate_transport::collector::{self, SEND_TIMEOUT, without_credentials};
+use quorate_transport::Exporter;
+use quorate_transport::collector::{SEND_TIMEOUT, without_credentials};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -60,38 +57,29 @@ struct Waiting {
 }
 
 impl SpanQueue {
-    /// Starts the thread that sends the spans to `address`, which is `HOST:PORT` or a URL.
+    /// Starts the thread that sends the spans to `address`, which is a gRPC target or a URL.
     pub(super) fn start(address: &str, resource: &Resource) -> Result<Self, TraceError> {
-        let failed = |error| TraceError::Exporter { address: without_credentials(address), error };
-        let connector = collector::connector(address)
-            .map_err(ExporterBuildError::InvalidConfiguration)
-            .map_err(failed)?;
+        let failed =
+            |reason| TraceError::Exporter { address: without_credentials(address), reason };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let mut exporter = {
             let _entered = runtime.enter();
-            let channel = connector.connect_lazy();
-            SpanExporter::builder().with_tonic().with_channel(channel).build().map_err(failed)?
+            Exporter::new(address).map_err(failed)?
         };
         exporter.set_resource(resource);
         let queue = Self::default();
         let sender = queue.clone();
-        let send = move || runtime.block_on(sender.send_all(&exporter, &connector));
+        let send = move || runtime.block_on(sender.send_all(&exporter));
         thread::Builder::new().name("traces".into()).spawn(send)?;
         Ok(queue)
     }
 
-    async fn send_all(&self, exporter: &SpanExporter, connector: &Connector) {
+    async fn send_all(&self, exporter: &Exporter) {
         loop {
             let _ = timeout(SEND_INTERVAL, self.0.is_due.notified()).await;
             while let Some(batch) = self.take_batch() {
-                let spans = batch.len();
-                let error = match timeout(SEND_TIMEOUT, exporter.export(batch)).await {
-                    Ok(Ok(())) => continue,
-                    Ok(Err(error)) => error.to_string(),
-                    Err(elapsed) => elapsed.to_string(),
-                };
-                let error = connector.handshake_failure().unwrap_or(error);
-                tracing::warn!(spans, error, "cannot send spans to the collector; dropping them");
+                // The exporter logs its failures.
+                let _ = exporter.export(batch).await;
             }
         }
     }

@@ -17,10 +17,9 @@ use opentelemetry::trace::{
     TracerProvider as _,
 };
 use opentelemetry::{Context, KeyValue, global};
-use opentelemetry_otlp::ExporterBuildError;
-use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{IdGenerator as _, RandomIdGenerator, Sampler, SdkTracerProvider};
+use quorate_transport::collector;
 use tonic::Code;
 use tracing::{Level, Span};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
@@ -46,7 +45,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceConfig {
-    /// The collector, as `HOST:PORT` for plaintext, or as a URL with `http` or `https`.
+    /// The collector, as a gRPC target like `HOST:PORT` for plaintext, or as a URL with `http` or `https`.
     pub address: String,
     pub service_name: String,
     pub instance_id: String,
@@ -56,8 +55,8 @@ pub struct TraceConfig {
 
 #[derive(Debug, thiserror::Error)]
 pub enum TraceError {
-    #[error("cannot send traces to {address}: {error}")]
-    Exporter { address: String, error: ExporterBuildError },
+    #[error("cannot send traces to {address}: {reason}")]
+    Exporter { address: String, reason: String },
     #[error("cannot start a thread for traces: {0}")]
     Thread(#[from] io::Error),
 }
@@ -71,7 +70,7 @@ impl Traces {
     /// # Errors
     /// If the address is no address, a file for TLS is unusable, or the system cannot start a thread.
     pub fn start(config: &TraceConfig) -> Result<Self, TraceError> {
-        let mut resource = Resource::builder().with_service_name(config.service_name.clone());
+        let mut resource = collector::resource().with_service_name(config.service_name.clone());
         if !config.instance_id.is_empty() {
             let id = KeyValue::new("service.instance.id", config.instance_id.clone());
             resource = resource.with_attribute(id);
@@ -148,6 +147,13 @@ fn server_span(path: &str, parent: Context) -> Span {
     span
 }
 
+/// Returns whether a status makes the span of a server an error, by OpenTelemetry's semantic conventions for gRPC. The other
+/// codes report a mistake of the client, or a normal outcome such as a compacted revision.
+fn is_server_error(code: Code) -> bool {
+    use Code::{DataLoss, DeadlineExceeded, Internal, Unavailable, Unimplemented, Unknown};
+    matches!(code, Unknown | DeadlineExceeded | Unimplemented | Internal | Unavailable | DataLoss)
+}
+
 /// The span of a sampled request, whose stopwatch records the stages below it.
 pub(crate) struct RequestSpan(Span);
 
@@ -186,8 +192,9 @@ impl RequestSpan {
         (times, elapsed): (&StageTimes, Duration),
         mut attributes: Vec<KeyValue>,
     ) {
-        self.0.record("rpc.grpc.status_code", code as u64);
-        if code != Code::Ok {
+        // `tracing-opentelemetry` would send an unsigned number as a text.
+        self.0.record("rpc.grpc.status_code", code as i64);
+        if is_server_error(code) {
             self.0.set_status(opentelemetry::trace::Status::error(code_name(code as usize)));
         }
         attributes.push(KeyValue::new("longest_stage", times.longest(elapsed)));
@@ -198,7 +205,7 @@ impl RequestSpan {
     /// Ends the span of a stream that has just opened, and that may stay open for ever.
     pub(crate) fn end_at_opening(self, stopwatch: &Stopwatch) {
         stopwatch.stop(Instant::now());
-        self.0.record("rpc.grpc.status_code", Code::Ok as u64);
+        self.0.record("rpc.grpc.status_code", Code::Ok as i64);
     }
 }
 
@@ -280,5 +287,16 @@ impl Trace {
     pub(crate) fn as_parent(&self) -> Parent {
         let span = self.0.span();
         Parent { trace_id: span.span_context().trace_id(), span_id: span.span_context().span_id() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn six_codes_are_errors_of_the_server() {
+        let errors = (0..=16).filter(|number| is_server_error(Code::from_i32(*number)));
+        assert_eq!(Vec::from_iter(errors), [2, 4, 12, 13, 14, 15]);
     }
 }

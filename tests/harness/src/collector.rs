@@ -10,6 +10,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
 use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
 };
+use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use parking_lot::Mutex;
@@ -29,6 +30,8 @@ pub struct Collector {
 struct Received {
     spans: Arc<Mutex<Vec<Span>>>,
     last_metadata: Arc<Mutex<MetadataMap>>,
+    last_resource: Arc<Mutex<Vec<KeyValue>>>,
+    refusal: Arc<Mutex<Option<Status>>>,
 }
 
 #[tonic::async_trait]
@@ -38,7 +41,14 @@ impl TraceService for Received {
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
         *self.last_metadata.lock() = request.metadata().clone();
-        let resources = request.into_inner().resource_spans.into_iter();
+        if let Some(refusal) = self.refusal.lock().clone() {
+            return Err(refusal);
+        }
+        let resources = request.into_inner().resource_spans;
+        if let Some(resource) = resources.last().and_then(|spans| spans.resource.as_ref()) {
+            self.last_resource.lock().clone_from(&resource.attributes);
+        }
+        let resources = resources.into_iter();
         let spans = resources.flat_map(|resource| resource.scope_spans).flat_map(|of| of.spans);
         self.spans.lock().extend(spans);
         Ok(Response::new(ExportTraceServiceResponse::default()))
@@ -88,6 +98,16 @@ impl Collector {
         Some(self.received.last_metadata.lock().get(name)?.to_str().ok()?.to_owned())
     }
 
+    /// Returns an attribute of the last resource as [`attribute`] does.
+    pub fn resource_attribute(&self, key: &str) -> String {
+        text_of(&self.received.last_resource.lock(), key)
+    }
+
+    /// Answers all further RPCs with `refusal`, or accepts them again.
+    pub fn refuse(&self, refusal: Option<Status>) {
+        *self.received.refusal.lock() = refusal;
+    }
+
     /// Opens a second port, which takes TLS with these settings, and returns its address.
     ///
     /// # Errors
@@ -99,7 +119,11 @@ impl Collector {
 
 /// Returns an attribute of a span as text. The text is empty if the span lacks the attribute.
 pub fn attribute(span: &Span, key: &str) -> String {
-    let found = span.attributes.iter().find(|attribute| attribute.key == key);
+    text_of(&span.attributes, key)
+}
+
+fn text_of(attributes: &[KeyValue], key: &str) -> String {
+    let found = attributes.iter().find(|attribute| attribute.key == key);
     match found.and_then(|attribute| attribute.value.as_ref()?.value.as_ref()) {
         Some(Value::StringValue(text)) => text.clone(),
         Some(Value::IntValue(number)) => number.to_string(),

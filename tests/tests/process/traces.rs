@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::TcpListener;
 
 use anyhow::{Context as _, ensure};
+use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use quorate_harness::collector::{Collector, attribute};
@@ -15,10 +16,10 @@ use quorate_harness::process::{Kind, Program, START_DEADLINE, Server};
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::{self as pb, PutRequest};
 use quorate_transport::{KeyFiles, PortSettings};
-use tonic::Request;
+use tonic::{Code, Request, Status};
 
 use super::slow_disk::{until, watch};
-use super::{Outcome, on_both, quorate, runtime};
+use super::{Outcome, etcd, on_both, quorate, runtime};
 
 const TRACE_ID: u128 = 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c;
 const CLIENT_SPAN_ID: u64 = 0xb7ad_6b71_6920_3331;
@@ -93,6 +94,16 @@ fn await_span(collector: &Collector, trace_id: u128, name: &str) -> anyhow::Resu
     find().context("the collector keeps its spans")
 }
 
+/// Returns the gRPC code of a span, if that is an integer, and the span's own status.
+fn outcome(span: &Span) -> (Option<Code>, StatusCode) {
+    let code = span.attributes.iter().find(|attribute| attribute.key == "rpc.grpc.status_code");
+    let code = match code.and_then(|code| code.value.as_ref()?.value.as_ref()) {
+        Some(Value::IntValue(number)) => i32::try_from(*number).ok().map(Code::from_i32),
+        _ => None,
+    };
+    (code, span.status.as_ref().map_or(StatusCode::Unset, |status| status.code()))
+}
+
 fn await_syncs(collector: &Collector, trace_id: u128, members: usize) -> Outcome {
     until("all syncs", || Ok(members_with(&collector.trace(trace_id), "sync").len() == members))
 }
@@ -133,7 +144,7 @@ fn put_through_a_follower_has_the_append_and_sync_of_each_member() -> Outcome {
 }
 
 #[test]
-fn denied_call_has_the_error_status_and_ends_on_its_member() -> Outcome {
+fn denied_call_has_its_code_and_ends_on_its_member() -> Outcome {
     let collector = Collector::start()?;
     let cluster = Cluster::start_direct(&tracing_to(&collector), 3)?;
     let url = cluster[cluster.others(cluster.leader()?)[0]].url();
@@ -151,7 +162,7 @@ fn denied_call_has_the_error_status_and_ends_on_its_member() -> Outcome {
     await_span(&collector, allowed_id, "etcdserverpb.Auth/Authenticate")?;
     assert_eq!(members_with(&collector.trace(denied_id), "sync").len(), 1);
     let denied = await_span(&collector, denied_id, "etcdserverpb.KV/Put")?;
-    assert_eq!(denied.status.as_ref().map(|status| status.code()), Some(StatusCode::Error));
+    assert_eq!(outcome(&denied), (Some(Code::PermissionDenied), StatusCode::Unset));
     assert_eq!(attribute(&denied, "key"), "k".repeat(1024));
     assert_eq!(attribute(&denied, "user"), "shop");
     let all = format!("{:?}", collector.take());
@@ -247,6 +258,67 @@ fn variables_reach_a_collector_with_mutual_tls_and_headers() -> Outcome {
     assert_eq!(collector.trace(trace_id), []);
     assert!(!server.log().contains("secret"));
     Ok(())
+}
+
+#[test]
+fn target_resource_and_statuses_are_those_of_etcd() -> Outcome {
+    for program in [Some(quorate()), etcd()].into_iter().flatten() {
+        println!("checking {}", program.name());
+        let collector = Collector::start()?;
+        let address = format!("--distributed-tracing-address=dns:///{}", collector.address());
+        let variables = [
+            "env",
+            "OTEL_RESOURCE_ATTRIBUTES=site=Z%C3%BCrich%2C%20north,service.name=other",
+            "OTEL_EXPORTER_OTLP_HEADERS=x-api-key=a%20b",
+            "OTEL_EXPORTER_OTLP_TRACES_HEADERS=",
+        ];
+        let program = program.with(&["--enable-distributed-tracing", &address]);
+        let mut server = Server::start(&program.wrapped(variables.map(str::to_owned).into()))?;
+        let mut client = Login::anonymous(&server.url())?;
+        let range = |revision| pb::RangeRequest { key: "a".into(), revision, ..Default::default() };
+        client.begin_trace();
+        client.send("KV/Range", range(0))?;
+        ensure!(client.send("KV/Range", range(99)).is_err());
+        // Both servers refuse an unknown action with the code `Unknown`.
+        let unknown = pb::DowngradeRequest { action: 99, ..Default::default() };
+        ensure!(client.send("Maintenance/Downgrade", unknown).is_err());
+        drop(client);
+        // The end of the process sends the rest of the spans.
+        server.terminate()?;
+
+        let mut calls = collector.take();
+        calls.retain(|span| span.name.starts_with("etcdserverpb."));
+        calls.sort_by_key(|span| span.start_time_unix_nano);
+        let (codes, statuses): (Vec<_>, Vec<_>) = calls.iter().map(outcome).unzip();
+        assert_eq!(
+            statuses,
+            [StatusCode::Unset, StatusCode::Unset, StatusCode::Error],
+            "{calls:?}"
+        );
+        // etcd 3.7 has the name of the code in another attribute.
+        if server.kind() == Kind::Quorate {
+            assert_eq!(codes, [Code::Ok, Code::OutOfRange, Code::Unknown].map(Some));
+        }
+        assert_eq!(collector.resource_attribute("site"), "Zürich, north");
+        assert_eq!(collector.resource_attribute("service.name"), "etcd");
+        assert_eq!(collector.header("x-api-key").as_deref(), Some("a b"));
+    }
+    Ok(())
+}
+
+#[test]
+fn log_has_the_reason_of_a_collector_but_not_the_key_that_it_quotes() -> Outcome {
+    let collector = Collector::start()?;
+    collector.refuse(Some(Status::unauthenticated("the plan of secret key has expired")));
+    let (mut server, _) = traced_put(&with_variables(tracing_to(&collector), &[HEADERS]))?;
+    server.wait_log("Unauthenticated: the plan of *** has expired", START_DEADLINE)?;
+    assert!(!server.log().contains("secret"));
+
+    collector.refuse(None);
+    let mut client = Login::anonymous(&server.url())?;
+    let trace_id = client.begin_trace();
+    client.put("key", "value")?;
+    await_span(&collector, trace_id, "propose").map(drop)
 }
 
 #[test]
