@@ -22,6 +22,8 @@ mod divergence;
 mod full_store;
 #[path = "upgrade/traces.rs"]
 mod traces;
+#[path = "upgrade/transfers.rs"]
+mod transfers;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -191,11 +191,12 @@ pub enum Rare {
     RepairAfterMemberChange,
     StateNotNeeded,
     UsersInState,
+    CompressedRowSent,
     PersonNeeded,
 }
 
 impl Rare {
-    pub const NAMES: [(Self, &str); 15] = [
+    pub const NAMES: [(Self, &str); 16] = [
         (Self::MinorityDown, "progress beside a stopped minority"),
         (Self::MinorityCutOff, "progress beside a cut-off minority"),
         (Self::MinoritySlow, "progress beside a slow minority"),
@@ -210,6 +211,7 @@ impl Rare {
         (Self::RepairAfterMemberChange, "a repair after a change of the members"),
         (Self::StateNotNeeded, "a received state is not needed"),
         (Self::UsersInState, "a state snapshot has users"),
+        (Self::CompressedRowSent, "a state snapshot has compressed rows"),
         (Self::PersonNeeded, "a fault needs a person"),
     ];
 }

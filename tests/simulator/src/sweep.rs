@@ -16,7 +16,7 @@ use quorate_server::logic::watch::{Filter, Head, Interest, Pulled, Responses, St
 use quorate_server::member::runtime::handle::Handle;
 use quorate_server::storage::flusher::Step;
 use quorate_server::storage::fs::OpenMode;
-use quorate_server::storage::state::StateSource;
+use quorate_server::storage::state::{SentForms, StateSource};
 
 use super::clients::{Call, ReadPath, Success};
 use super::fs::{Damage, PAGE_BYTES, SimFs};
@@ -361,6 +361,7 @@ impl Process {
             &capture.inventory,
             capture.origin.clone(),
             handle.rows().clone(),
+            SentForms::AsStored,
         );
         let mut state = Vec::new();
         let read = std::iter::from_fn(|| source.next_part().transpose()).try_for_each(|part| {
@@ -368,7 +369,8 @@ impl Process {
             state.extend(
                 part.records.into_iter().flat_map(|it| [it.key, it.value.unwrap_or_default()]),
             );
-            state.extend(part.rows.into_iter().map(|row| row.stored));
+            let rows = part.rows.iter().map(|row| row.to_plain().expect("no corrupt row is sent"));
+            state.extend(rows.map(|row| row.stored));
             Ok::<_, ReadError>(())
         });
         if let Err(ReadError::Rows(error)) = &read {

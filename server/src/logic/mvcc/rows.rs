@@ -3,6 +3,7 @@
 //! A row holds a `mvccpb.KeyValue` in wire form. The newest rows are in the recent window in memory. The
 //! state store holds the older ones, and the key space reads them through the trait [`Rows`].
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -206,6 +207,20 @@ pub trait Rows: Send + Sync {
         bounds: ScanBounds,
         out: &mut Vec<Row>,
     ) -> Result<bool, RowsError>;
+
+    /// Does the same as [`Rows::scan_within`], and adds the bytes in the file of each compressed row to `compressed`.
+    ///
+    /// # Errors
+    /// As [`Rows::scan_within`].
+    fn scan_with_compressed(
+        &self,
+        from: Revision,
+        bounds: ScanBounds,
+        out: &mut Vec<Row>,
+        _compressed: &mut BTreeMap<RowKey, Bytes>,
+    ) -> Result<bool, RowsError> {
+        self.scan_within(from, bounds, out)
+    }
 
     /// Scans without a bound on bytes. Fewer than `rows_max` rows mean that there are no more.
     ///

@@ -168,6 +168,7 @@ impl Link {
             bulk_channel: self.entries.as_ref().unwrap_or(&self.first).channel.clone(),
             url: self.url[..].into(),
             apply_level: self.first.accepted.apply_level,
+            takes_compressed_rows: self.first.accepted.takes_compressed_rows,
         }
     }
 }

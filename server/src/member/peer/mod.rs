@@ -153,6 +153,7 @@ struct Connected {
     url: Arc<str>,
     /// The highest level that the peer's binary supports.
     apply_level: u32,
+    takes_compressed_rows: bool,
 }
 
 impl Peers {

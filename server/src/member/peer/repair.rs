@@ -115,8 +115,8 @@ impl PeerServer {
         let (start, arriving) = oneshot::channel();
         *self.service.awaited.0.lock() = Some((ticket.to_string(), start));
         let greeting = Some(Greeting { process_id: self.process_id(), ..own.greeting(donor_id) });
-        let donate =
-            async move { client.donate(DonateRequest { greeting, ticket }).await.map(drop) };
+        let asked = DonateRequest { greeting, ticket, takes_compressed_rows: true };
+        let donate = async move { client.donate(asked).await.map(drop) };
         let mut request = JoinSet::from_iter([donate]);
 
         let silent = || Status::unavailable("the peer has sent no state");
@@ -142,7 +142,7 @@ impl RepairRpc for Service {
         request: Request<DonateRequest>,
     ) -> Result<Response<DonateReply>, Status> {
         let Member { peers, handle, .. } = self.member()?;
-        let DonateRequest { greeting, ticket } = request.into_inner();
+        let DonateRequest { greeting, ticket, takes_compressed_rows } = request.into_inner();
         // Without URLs, an unknown caller cannot become a guest.
         let greeting = Greeting { peer_urls: Vec::new(), ..greeting.unwrap_or_default() };
         let peer = peers.find_caller(&greeting, handle)?;
@@ -164,8 +164,14 @@ impl RepairRpc for Service {
         let lost = CancellationToken::new();
         let _ends_transfer = lost.clone().drop_guard();
         let apply_level = greeting.apply_level;
-        let destination =
-            Destination { id: peer.id, channel, lost, apply_level, ticket: Some(ticket) };
+        let destination = Destination {
+            id: peer.id,
+            channel,
+            lost,
+            apply_level,
+            takes_compressed_rows,
+            ticket: Some(ticket),
+        };
         let sent = state::send(peers, destination, capture, handle).await;
         let bytes = sent.map_err(Status::aborted)?;
         let peer_id = format!("{:x}", peer.id);

@@ -324,8 +324,11 @@ impl PeerRpc for Service {
         member.peers.refuse_leftover(&greeting, &member.handle).await?;
         reports::take_quota(greeting.from, greeting.quota, &member.handle);
         let (replies, outgoing) = mpsc::channel(2);
-        let accepted =
-            RaftReply { version: env!("CARGO_PKG_VERSION").to_owned(), apply_level: APPLY_LEVEL };
+        let accepted = RaftReply {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            apply_level: APPLY_LEVEL,
+            takes_compressed_rows: true,
+        };
         // Cannot fail: the receiver exists, and the channel is empty.
         let _ = replies.send(Ok(accepted)).await;
         let service = self.clone();

@@ -1,4 +1,9 @@
 //! State snapshots on the wire: the leader sends its whole state to a member that lags too far for the log.
+//!
+//! A member sends compressed rows only to a receiver that has said that it takes them. That receiver may be rolled back
+//! to release 0.8 just before the transfer, and the channel would then reconnect to the new process. Release 0.8 ignores the
+//! field with the compressed row, but then computes another checksum than the sender. So it refuses the state, instead of
+//! storing empty rows, and gets plain rows in the next attempt.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,8 +31,8 @@ use crate::member::runtime::handle::{Capture, Handle, RequestError};
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
 use crate::storage::state::{
-    Compression, Fault, Identity, ReceiveError, StateHead, StatePart, StateReceiver, StateSource,
-    remove_received,
+    Compression, Fault, Identity, ReceiveError, SentForms, SentPart, SentRow, StateHead,
+    StateReceiver, StateSource, remove_received,
 };
 
 /// Parts that wait for the socket.
@@ -79,6 +84,7 @@ pub(super) struct Destination {
     pub(super) lost: CancellationToken,
     /// The highest level that the receiver supports.
     pub(super) apply_level: u32,
+    pub(super) takes_compressed_rows: bool,
     /// Set if the receiver has asked for the state.
     pub(super) ticket: Option<u64>,
 }
@@ -93,9 +99,17 @@ pub(super) async fn run(peers: Peers, peer: Arc<Peer>, handle: Handle) {
         let (index, revision) = (capture.inventory.applied_index, capture.history.revision());
         tracing::info!(peer_id, index, revision, "sending a state snapshot to a lagging member");
         let sending = async {
-            let Connected { bulk_channel: channel, lost, apply_level, .. } =
-                peer.channel.read().clone().ok_or("the member is not connected")?;
-            let destination = Destination { id: peer.id, channel, lost, apply_level, ticket: None };
+            let Connected {
+                bulk_channel: channel, lost, apply_level, takes_compressed_rows, ..
+            } = peer.channel.read().clone().ok_or("the member is not connected")?;
+            let destination = Destination {
+                id: peer.id,
+                channel,
+                lost,
+                apply_level,
+                takes_compressed_rows,
+                ticket: None,
+            };
             send(&peers, destination, capture, &handle).await
         };
         match sending.await {
@@ -119,7 +133,8 @@ pub(super) async fn send(
     capture: Capture,
     handle: &Handle,
 ) -> Result<u64, String> {
-    let Destination { id, channel, lost, apply_level, ticket } = destination;
+    let Destination { id, channel, lost, apply_level, takes_compressed_rows, ticket } = destination;
+    let forms = if takes_compressed_rows { SentForms::AsStored } else { SentForms::Plain };
     let greeting = pb::Greeting { level: handle.level().get(), ..peers.greeting(id) };
     level::check(id, apply_level, greeting.level).map_err(|status| status.message().to_owned())?;
     let rows = handle.rows().clone();
@@ -129,8 +144,13 @@ pub(super) async fn send(
     let handle = handle.clone();
     // Reading may wait for the disk, so another thread does it.
     let read = tokio::task::spawn_blocking(move || {
-        let mut source =
-            StateSource::new(&capture.history, &capture.inventory, capture.origin.clone(), rows);
+        let mut source = StateSource::new(
+            &capture.history,
+            &capture.inventory,
+            capture.origin.clone(),
+            rows,
+            forms,
+        );
         let mut first = Some((greeting, head_to_wire(source.head())));
         let (mut checksum, mut bytes) = (0, 0);
         loop {
@@ -330,7 +350,7 @@ pub(super) async fn store(
                 .any(|record| (record.table, &record.key) == (origin.table, &origin.key))
         });
         part.records.extend(missing_origin.take_if(|_| is_last));
-        receiver = writing(move || receiver.append(&part).map(|()| receiver)).await?;
+        receiver = writing(move || receiver.receive(part).map(|()| receiver)).await?;
         if is_last {
             return writing(move || receiver.finish()).await;
         }
@@ -343,6 +363,9 @@ async fn writing<T: Send + 'static>(
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(step).await;
     done.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| {
+        if matches!(error, ReceiveError::CorruptRow(_)) {
+            return Status::data_loss(error.to_string());
+        }
         let details = if error.is_lack_of_space() { NO_SPACE } else { WRITE_ERROR };
         Status::with_details(Code::ResourceExhausted, error.to_string(), details.into())
     })
@@ -366,7 +389,7 @@ struct Parts {
 
 impl Parts {
     /// Returns the next verified part, and whether it is the last one.
-    async fn next(&mut self) -> Result<(StatePart, bool), Status> {
+    async fn next(&mut self) -> Result<(SentPart, bool), Status> {
         let request = match self.first.take() {
             Some(first) => Some(first),
             None => tokio::select! {
@@ -402,11 +425,10 @@ fn digest(
     rows: &[pb::StateRow],
     (checksum, bytes): (u32, u64),
 ) -> (u32, u64) {
-    let records = records.iter().map(|record| (&record.key, &record.value));
-    let rows = rows.iter().map(|row| (&row.key, &row.value));
-    records.chain(rows).fold((checksum, bytes), |(checksum, bytes), (key, value)| {
-        let checksum = crc32c::crc32c_append(crc32c::crc32c_append(checksum, key), value);
-        (checksum, bytes + (key.len() + value.len()) as u64)
+    let records = records.iter().flat_map(|record| [&record.key, &record.value]);
+    let rows = rows.iter().flat_map(|row| [&row.key, &row.value, &row.compressed]);
+    records.chain(rows).fold((checksum, bytes), |(checksum, bytes), field| {
+        (crc32c::crc32c_append(checksum, field), bytes + field.len() as u64)
     })
 }
 
@@ -423,31 +445,38 @@ pub(super) fn head_from_wire(head: Option<pb::StateHead>) -> Option<StateHead> {
     is_possible.then_some(StateHead { index, term, conf_state, revision, size_bytes })
 }
 
-fn part_to_wire(part: StatePart) -> (Vec<pb::StateRecord>, Vec<pb::StateRow>) {
+fn part_to_wire(part: SentPart) -> (Vec<pb::StateRecord>, Vec<pb::StateRow>) {
     let record = |record: TableRow| {
         let (table, value) = (record.table.name().to_owned(), record.value.unwrap_or_default());
         pb::StateRecord { table, key: record.key, value }
     };
-    let row = |row: Row| {
-        let key = Bytes::copy_from_slice(row.key.as_bytes());
-        pb::StateRow { key, value: row.stored }
+    let row = |row: SentRow| {
+        let (key, value, compressed) = match row {
+            SentRow::Plain(Row { key, stored }) => (key, stored, Bytes::new()),
+            SentRow::Compressed { key, raw } => (key, Bytes::new(), raw),
+        };
+        pb::StateRow { key: Bytes::copy_from_slice(key.as_bytes()), value, compressed }
     };
     (part.records.into_iter().map(record).collect(), part.rows.into_iter().map(row).collect())
 }
 
 /// Reads a part. A newer leader may send tables that this version does not know, and must not be obeyed then.
-fn part_from_wire(request: pb::StateRequest) -> Result<StatePart, Status> {
+fn part_from_wire(request: pb::StateRequest) -> Result<SentPart, Status> {
     let record = |pb::StateRecord { table, key, value }| {
         let table = Table::known().find(|known| known.name() == table);
         let unknown = || Status::unimplemented("the state has a table of a newer version");
         Ok(TableRow { table: table.ok_or_else(unknown)?, key, value: Some(value) })
     };
-    let row = |pb::StateRow { key, value }| {
-        let key = RowKey::decode(&key);
+    let row = |pb::StateRow { key, value, compressed }| {
         let damaged = || Status::invalid_argument("the state has a row without a revision");
-        Ok(Row { key: key.ok_or_else(damaged)?, stored: value })
+        let key = RowKey::decode(&key).ok_or_else(damaged)?;
+        match (value.is_empty(), compressed.is_empty()) {
+            (_, true) => Ok(SentRow::Plain(Row { key, stored: value })),
+            (true, false) => Ok(SentRow::Compressed { key, raw: compressed }),
+            (false, false) => Err(Status::invalid_argument("the state has a row in two forms")),
+        }
     };
-    Ok(StatePart {
+    Ok(SentPart {
         records: request.records.into_iter().map(record).collect::<Result<_, Status>>()?,
         rows: request.rows.into_iter().map(row).collect::<Result<_, Status>>()?,
     })

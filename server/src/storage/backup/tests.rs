@@ -352,6 +352,7 @@ fn hidden_row_reaches_no_backup_and_no_peer() {
         &Inventory::default(),
         None,
         world.store.clone(),
+        crate::storage::state::SentForms::AsStored,
     );
     let failure = std::iter::from_fn(|| source.next_part().transpose()).find_map(Result::err);
     assert!(matches!(failure, Some(ReadError::Rows(error)) if error.is_damage()));

@@ -68,13 +68,14 @@ pub(crate) use self::peek::{peek_applied_index, peek_tables, verify_pages};
 pub use self::readable::ReadableRows;
 pub use self::reader::StoreReader;
 pub use self::rewrite::{Rewrite, RewriteProgress, RewriteReport};
-pub use self::row_forms::Compression;
 pub(crate) use self::row_forms::Encoder;
+pub use self::row_forms::{Compression, SentRow};
 pub(crate) use self::scrub::Reading;
 pub(crate) use self::seal::RowSum;
 pub use self::tables::{Identity, check_count};
 pub use self::transfer::{
-    ReceiveError, StateHead, StatePart, StateReceiver, StateSource, install, remove_received,
+    ReceiveError, SentForms, SentPart, StateHead, StatePart, StateReceiver, StateSource, install,
+    remove_received,
 };
 
 /// The minimum unused space that makes a rewrite worth its cost, in bytes.

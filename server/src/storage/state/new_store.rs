@@ -35,7 +35,7 @@ pub(super) struct NewStore {
     /// `None` after the file is complete and closed.
     open: Option<(OpenDatabase, PartFile)>,
     pub(super) meter: Arc<Meter>,
-    encoder: Encoder,
+    pub(super) encoder: Encoder,
     live_bytes: u64,
     /// The sums of everything that was written.
     seal: Seal,

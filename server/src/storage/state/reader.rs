@@ -7,6 +7,7 @@
 //! If a rewrite replaces the file during a call, the call continues on the old file. The next call uses the new
 //! file, which has the same rows.
 
+use std::collections::BTreeMap;
 use std::iter::Peekable;
 use std::ops::{Deref, Range};
 use std::path::Path;
@@ -22,7 +23,7 @@ use super::cached::{prefetch, unless_cold, without_waiting};
 use super::error::Fault;
 use super::leaf::reading_rows;
 use super::panics::{self, FileScope};
-use super::row_forms::decode;
+use super::row_forms::{decode, is_compressed};
 use super::runs::{Skipped, runs, worth_a_walk};
 use super::tables::{REVISION_FIRST, RowTable, open_rows, row_key};
 use crate::logic::mvcc::{Revision, Row, RowKey, Rows, RowsError, ScanBounds};
@@ -189,7 +190,9 @@ impl StoreReader {
             None if is_from_start => Scan::begin(&database, &[]).map_err(failed)?,
             None => Scan::begin(&database, from.as_bytes()).map_err(failed)?,
         };
-        let has_more = scan.read(from.as_bytes(), bounds, out, on_damage).map_err(failed)?;
+        let has_more = scan
+            .read(from.as_bytes(), bounds, on_damage, |row, _| out.push(row))
+            .map_err(failed)?;
         Ok(has_more.then_some(scan))
     }
 
@@ -258,11 +261,36 @@ impl Rows for StoreReader {
         let from = RowKey::new(from, false);
         scan(&database, from.as_bytes(), bounds, out).map_err(|fault| self.shared.error(&fault))
     }
+
+    fn scan_with_compressed(
+        &self,
+        from: Revision,
+        bounds: ScanBounds,
+        out: &mut Vec<Row>,
+        compressed: &mut BTreeMap<RowKey, Bytes>,
+    ) -> Result<bool, RowsError> {
+        let database = self.shared.database().map_err(|fault| self.shared.error(&fault))?;
+        let keep_both = |row: Row, raw: &[u8]| {
+            if is_compressed(&row, raw) {
+                compressed.insert(row.key, Bytes::copy_from_slice(raw));
+            }
+            out.push(row);
+        };
+        let from = RowKey::new(from, false);
+        Scan::begin(&database, from.as_bytes())
+            .and_then(|mut scan| scan.read(from.as_bytes(), bounds, end_scan, keep_both))
+            .map_err(|fault| self.shared.error(&fault))
+    }
 }
 
 /// Called with the key and the bytes of a row that cannot be read. The scan ends if this returns the fault.
 pub(super) trait OnDamage: FnMut(&RowKey, &[u8], Fault) -> Result<(), Fault> {}
 impl<F: FnMut(&RowKey, &[u8], Fault) -> Result<(), Fault>> OnDamage for F {}
+
+/// The [`OnDamage`] of a scan that skips no row.
+fn end_scan(_: &RowKey, _: &[u8], fault: Fault) -> Result<(), Fault> {
+    Err(fault)
+}
 
 /// Appends the rows from `from` on to `out`, in ascending order. Returns whether more rows may follow.
 ///
@@ -274,7 +302,7 @@ pub(super) fn scan(
     bounds: ScanBounds,
     out: &mut Vec<Row>,
 ) -> Result<bool, Fault> {
-    Scan::begin(database, from)?.read(from, bounds, out, |_, _, fault| Err(fault))
+    Scan::begin(database, from)?.read(from, bounds, end_scan, |row, _| out.push(row))
 }
 
 /// An open scan. It keeps its read transaction, so only a store without flushes may keep it between calls.
@@ -289,23 +317,24 @@ impl Scan {
         panics::lookup(|| reading_rows(|| Ok(Self(seek()?.peekable()))))
     }
 
-    /// Reads on as [`scan`] does. No row may precede `from`.
+    /// Reads on as [`scan`] does, and passes each verified row to `on_row`, with its bytes in the file. No row may precede
+    /// `from`.
     fn read(
         &mut self,
         from: &[u8],
         bounds: ScanBounds,
-        out: &mut Vec<Row>,
         on_damage: impl OnDamage,
+        on_row: impl FnMut(Row, &[u8]),
     ) -> Result<bool, Fault> {
-        panics::lookup(|| reading_rows(|| self.read_pairs(from, bounds, out, on_damage)))
+        panics::lookup(|| reading_rows(|| self.read_pairs(from, bounds, on_damage, on_row)))
     }
 
     fn read_pairs(
         &mut self,
         from: &[u8],
         bounds: ScanBounds,
-        out: &mut Vec<Row>,
         mut on_damage: impl OnDamage,
+        mut on_row: impl FnMut(Row, &[u8]),
     ) -> Result<bool, Fault> {
         let mut rows = 0;
         let mut bytes = 0;
@@ -330,7 +359,7 @@ impl Scan {
             last = Some(key);
             rows += 1;
             bytes += stored.len();
-            out.push(Row { key, stored });
+            on_row(Row { key, stored }, raw.value());
         }
         Ok(self.0.peek().is_some())
     }

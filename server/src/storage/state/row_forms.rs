@@ -1,8 +1,9 @@
 //! The two forms of a row in the file: plain, and compressed with LZ4.
 //!
 //! redb rounds a row of more than 4 KiB up to a power of two, so a Pod of 17 KB takes 32 KiB of the disk. Compressed, it
-//! takes 8 KiB. Only this module sees the compressed form. Rows enter and leave the store plain, so hashes, quotas,
-//! snapshots and the WAL are the same on every member, whatever its setting.
+//! takes 8 KiB. Only this module reads the compressed form. Rows enter and leave the store plain, so hashes, quotas,
+//! backups and the WAL are the same on every member, whatever its setting. The one exception is a [`SentRow`] on its way to
+//! the store of another member.
 //!
 //! ```text
 //! plain        row                                                             checksum
@@ -17,6 +18,8 @@
 //!   fault of the codec.
 //!
 //! The numbers have four bytes each, little-endian.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use lz4_flex::block::{
@@ -58,6 +61,52 @@ impl Compression {
     }
 }
 
+/// A row of a state snapshot, in one of the two forms.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SentRow {
+    Plain(Row),
+    /// `raw` are the bytes in the sender's file. The receiver has not verified them yet.
+    Compressed {
+        key: RowKey,
+        raw: Bytes,
+    },
+}
+
+impl SentRow {
+    /// Returns `row` in the form that it takes from `compressed`, or else plain.
+    pub(super) fn of(row: Row, compressed: &mut BTreeMap<RowKey, Bytes>) -> Self {
+        match compressed.remove(&row.key) {
+            Some(raw) => Self::Compressed { key: row.key, raw },
+            None => Self::Plain(row),
+        }
+    }
+
+    /// Returns the plain row. A compressed row passes the same checks as in a read from the file.
+    ///
+    /// # Errors
+    /// [`Fault::Damaged`] if the key or any byte has changed, or if the row is not in the compressed form.
+    pub fn to_plain(&self) -> Result<Row, Fault> {
+        match self {
+            Self::Plain(row) => Ok(row.clone()),
+            Self::Compressed { key, raw } => {
+                let row = Row { key: *key, stored: decode(key, raw)? };
+                let is_plain = || Fault::Damaged(format!("row {key:?} is not compressed"));
+                is_compressed(&row, raw).then_some(row).ok_or_else(is_plain)
+            }
+        }
+    }
+}
+
+/// Returns whether `raw`, which decodes to `row`, is shorter than the plain form. Only such a row is stored compressed.
+pub(super) fn is_compressed(row: &Row, raw: &[u8]) -> bool {
+    raw.len() < row.stored.len() + CHECKSUM_BYTES
+}
+
+/// Returns whether `raw_bytes` take less disk space than the plain form of `row`.
+fn saves_space(key: &[u8], row: &[u8], raw_bytes: usize) -> bool {
+    pair_cost_bytes(key.len() + raw_bytes) < pair_cost_bytes(key.len() + row.len() + CHECKSUM_BYTES)
+}
+
 /// Turns rows into the bytes for the file, and reuses its buffers.
 #[derive(Default)]
 pub(crate) struct Encoder {
@@ -67,6 +116,8 @@ pub(crate) struct Encoder {
     /// Only grows, so that no row pays for zeroing it.
     compressed: Vec<u8>,
     has_compressed: bool,
+    /// The verified compressed forms of the next rows, which spare the codec.
+    adopted: BTreeMap<RowKey, Bytes>,
 }
 
 impl Encoder {
@@ -87,11 +138,40 @@ impl Encoder {
         }
     }
 
+    /// Verifies a row of another store, and returns it plain. If this encoder would compress that row too,
+    /// [`Encoder::encode`] then takes the sender's bytes.
+    ///
+    /// # Errors
+    /// As [`SentRow::to_plain`].
+    pub(super) fn adopt(&mut self, sent: SentRow) -> Result<Row, Fault> {
+        let row = sent.to_plain()?;
+        if let SentRow::Compressed { key, raw } = sent
+            && self.is_long(&row)
+            && saves_space(key.as_bytes(), &row.stored, raw.len())
+        {
+            self.adopted.insert(key, raw);
+        }
+        Ok(row)
+    }
+
+    /// Returns false for every row while compression is off.
+    fn is_long(&self, row: &Row) -> bool {
+        self.compression.row_bytes_min.is_some_and(|min| row.stored.len() >= min)
+    }
+
     /// Returns the form of `row` that takes less disk space. An encrypted value does not shrink, and stays plain.
     pub(super) fn encode(&mut self, row: &Row) -> &[u8] {
         let key = row.key.as_bytes();
-        let is_long = self.compression.row_bytes_min.is_some_and(|min| row.stored.len() >= min);
-        match is_long.then(|| self.compress(key, &row.stored)).flatten() {
+        let raw_bytes = match self.adopted.remove(&row.key) {
+            Some(raw) => {
+                self.reserve(raw.len());
+                self.compressed[..raw.len()].copy_from_slice(&raw);
+                Some(raw.len())
+            }
+            None if self.is_long(row) => self.compress(key, &row.stored),
+            None => None,
+        };
+        match raw_bytes {
             Some(raw_bytes) => {
                 self.has_compressed = true;
                 &self.compressed[..raw_bytes]
@@ -100,19 +180,21 @@ impl Encoder {
         }
     }
 
+    fn reserve(&mut self, bytes: usize) {
+        if self.compressed.len() < bytes {
+            self.compressed.resize(bytes, 0);
+        }
+    }
+
     /// Writes the compressed form into its buffer, and returns its length if it saves disk space.
     fn compress(&mut self, key: &[u8], row: &Bytes) -> Option<usize> {
         let (head, rest) = row.split_at(stored::key_end(row)?);
-        let bytes_max = head.len() + get_maximum_output_size(rest.len()) + TRAILER_BYTES;
-        if self.compressed.len() < bytes_max {
-            self.compressed.resize(bytes_max, 0);
-        }
+        self.reserve(head.len() + get_maximum_output_size(rest.len()) + TRAILER_BYTES);
         let (raw_head, block) = self.compressed.split_at_mut(head.len());
         let table = self.table.get_or_insert_default();
         let trailer_at = head.len() + compress_into_with_table(rest, block, table).ok()?;
         let raw_bytes = trailer_at + TRAILER_BYTES;
-        let plain_cost_bytes = pair_cost_bytes(key.len() + row.len() + CHECKSUM_BYTES);
-        if pair_cost_bytes(key.len() + raw_bytes) >= plain_cost_bytes {
+        if !saves_space(key, row, raw_bytes) {
             return None;
         }
 
@@ -238,6 +320,23 @@ mod tests {
             // Another offset can lead to an equal copy of the same bytes.
             let decoded = decode(&row.key, &flipped);
             assert!(decoded.ok().is_none_or(|decoded| decoded == row.stored), "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn adopted_row_is_stored_without_the_codec_only_under_the_own_setting() {
+        let row = row(&text(15_000));
+        let sent = SentRow::Compressed { key: row.key, raw: encode(&row).into() };
+        for (compression, is_kept) in [
+            (Compression::of_setting(true), true),
+            (Compression::of_setting(false), false),
+            (Compression::from_length(20_000), false),
+        ] {
+            let mut encoder = Encoder::new(compression);
+            assert_eq!(encoder.adopt(sent.clone()).unwrap(), row);
+            assert_eq!(encoder.encode(&row), Encoder::new(compression).encode(&row));
+            assert_eq!(encoder.has_compressed(), is_kept);
+            assert!(encoder.table.is_none() && encoder.adopted.is_empty());
         }
     }
 

@@ -16,19 +16,36 @@
 //! The sender announces the plain size of its rows. Their pages take up to twice as much, and compressed rows may take a
 //! hundredth. So only a receiver without compression can refuse a state by that size. Every receiver measures free space
 //! before each part, and gives up while its member can still write its own files.
+//!
+//! # Compressed rows
+//!
+//! If the receiver can read them, compressed rows travel as the sender's file has them. That saves bytes on the link, and the
+//! receiver need not compress them again. It changes neither the state that arrives nor the disk space that it takes:
+//!
+//! - The sender still decodes each row, and chooses and checks the plain rows. So a sender with a corrupt row finds that out
+//!   itself and gets repaired, instead of being refused by every receiver.
+//! - The receiver decodes each row too, with both of its checksums, before it writes anything of that part. So it stores only
+//!   bytes that its own reads will accept. The size of a part, the key index and the seal come from the plain rows.
+//! - The receiver keeps the sender's bytes only where it would have compressed the row itself. So its own setting decides the
+//!   form, and its header gets the mark for compressed rows as after any other compression. With that setting, no row takes
+//!   more space than on the sender's disk, so what a member holds still fits an equal disk.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::error::{Fault, Refusal};
 use super::new_store::NewStore;
 use super::open::remove_if_exists;
 use super::panics;
-use super::row_forms::Compression;
+use super::row_forms::{Compression, SentRow};
 use super::tables::{Appended, Header, Identity};
 use crate::logic::consensus::ConfState;
 use crate::logic::mvcc::read::{History, HistoryRead, ReadError};
-use crate::logic::mvcc::{Row, Rows, RowsError};
+use crate::logic::mvcc::{Revision, Row, RowKey, Rows, RowsError, ScanBounds};
 use crate::logic::state_machine::{Inventory, TableRow};
 use crate::storage::data_dir::parent;
 use crate::storage::fs::SharedFs;
@@ -61,7 +78,7 @@ impl StateHead {
     }
 }
 
-/// One part of a state snapshot.
+/// One part of a state, with plain rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatePart {
     /// Records of the small tables. All of them come before the first row.
@@ -70,12 +87,49 @@ pub struct StatePart {
     pub rows: Vec<Row>,
 }
 
+/// A [`StatePart`] on its way between two members.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SentPart {
+    pub records: Vec<TableRow>,
+    pub rows: Vec<SentRow>,
+}
+
+/// The forms of rows that the receiver of a state snapshot can read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SentForms {
+    /// The receiver runs release 0.8 or older.
+    Plain,
+    AsStored,
+}
+
+/// The rows of a store, which notes the compressed form of each scanned row.
+struct KeepingForms<'a> {
+    rows: &'a dyn Rows,
+    compressed: Mutex<BTreeMap<RowKey, Bytes>>,
+}
+
+impl Rows for KeepingForms<'_> {
+    fn get_many(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<(), RowsError> {
+        self.rows.get_many(revisions, out)
+    }
+
+    fn scan_within(
+        &self,
+        from: Revision,
+        bounds: ScanBounds,
+        out: &mut Vec<Row>,
+    ) -> Result<bool, RowsError> {
+        self.rows.scan_with_compressed(from, bounds, out, &mut self.compressed.lock())
+    }
+}
+
 /// Reads the state of one applied entry.
 pub struct StateSource {
     head: StateHead,
     records: std::vec::IntoIter<TableRow>,
     history: HistoryRead,
     rows: Arc<dyn Rows>,
+    forms: SentForms,
     is_done: bool,
 }
 
@@ -89,6 +143,7 @@ impl StateSource {
         inventory: &Inventory,
         origin: Option<TableRow>,
         rows: Arc<dyn Rows>,
+        forms: SentForms,
     ) -> Self {
         let head = StateHead {
             index: inventory.applied_index,
@@ -101,7 +156,14 @@ impl StateSource {
         let compacted = history.compact_revision();
         let mut records = inventory.to_rows(compacted, compacted);
         records.extend(origin);
-        Self { head, records: records.into_iter(), history: history.read(), rows, is_done: false }
+        Self {
+            head,
+            records: records.into_iter(),
+            history: history.read(),
+            rows,
+            forms,
+            is_done: false,
+        }
     }
 
     pub fn head(&self) -> &StateHead {
@@ -112,22 +174,30 @@ impl StateSource {
     ///
     /// # Errors
     /// `Compacted` if the caller paused until the pin expired. `Rows` if the state store cannot be read.
-    pub fn next_part(&mut self) -> Result<Option<StatePart>, ReadError> {
+    pub fn next_part(&mut self) -> Result<Option<SentPart>, ReadError> {
         let records: Vec<_> = self.records.by_ref().take(RECORDS_PER_PART).collect();
         if !records.is_empty() {
-            return Ok(Some(StatePart { records, rows: Vec::new() }));
+            return Ok(Some(SentPart { records, rows: Vec::new() }));
         }
         if self.is_done {
             return Ok(None);
         }
         let mut rows = Vec::new();
-        self.is_done = !self.history.step(self.rows.as_ref(), &mut rows)?;
+        let keeping = KeepingForms { rows: self.rows.as_ref(), compressed: Mutex::default() };
+        let store = match self.forms {
+            SentForms::Plain => keeping.rows,
+            SentForms::AsStored => &keeping,
+        };
+        self.is_done = !self.history.step(store, &mut rows)?;
         // A receiver of any release discards a state that lacks its last part.
         if self.is_done && !self.history.matches_index()? {
             let reason = "its rows differ from the key index";
             return Err(RowsError::Corrupt(reason.to_owned()).into());
         }
-        Ok(Some(StatePart { records, rows }))
+        // The rows of the recent window are only in memory, and travel plain.
+        let mut compressed = keeping.compressed.into_inner();
+        let rows = rows.into_iter().map(|row| SentRow::of(row, &mut compressed)).collect();
+        Ok(Some(SentPart { records, rows }))
     }
 }
 
@@ -143,6 +213,9 @@ pub enum ReceiveError {
     Failed { path: PathBuf, fault: Fault },
     #[error("cannot write {}: {refusal}", path.display())]
     Refused { path: PathBuf, refusal: Refusal },
+    /// The fault lies with the sender or the link, so another attempt may succeed.
+    #[error("a row of the state snapshot is corrupt: {0}")]
+    CorruptRow(Fault),
 }
 
 impl ReceiveError {
@@ -151,7 +224,7 @@ impl ReceiveError {
         match self {
             Self::NoSpace { .. } => true,
             Self::Failed { fault, .. } => fault.is_storage_full(),
-            Self::Refused { .. } => false,
+            Self::Refused { .. } | Self::CorruptRow(_) => false,
         }
     }
 }
@@ -235,6 +308,16 @@ impl StateReceiver {
     /// Lets the key index for the first start take a quarter of `free_bytes` of memory.
     pub(crate) fn set_free_memory(&mut self, free_bytes: usize) {
         self.index.limit_memory(free_bytes / 4);
+    }
+
+    /// Verifies and adds the next part from another member.
+    ///
+    /// # Errors
+    /// `CorruptRow`, or as [`StateReceiver::append`].
+    pub fn receive(&mut self, SentPart { records, rows }: SentPart) -> Result<(), ReceiveError> {
+        let rows = rows.into_iter().map(|sent| self.new.encoder.adopt(sent));
+        let rows = rows.collect::<Result<_, _>>().map_err(ReceiveError::CorruptRow)?;
+        self.append(&StatePart { records, rows })
     }
 
     /// Adds the next part.

@@ -11,7 +11,7 @@ use quorate_server::storage::state::{ReceiveError, StateReceiver, StateSource};
 
 use super::repairs::FORCED;
 use super::run::{Run, position};
-use super::transfer::{next_part, storage};
+use super::transfer::{assert_intact, next_part, source, storage};
 use crate::clients::tasks::Tasks;
 use crate::coverage::{Activity, Rare};
 use crate::fs::DiskFault;
@@ -61,6 +61,7 @@ fn failed(reason: impl ToString) -> Stage {
 }
 
 fn not_stored(error: ReceiveError) -> Stage {
+    assert_intact(&error);
     Stage::Attempted(if error.is_lack_of_space() {
         Attempt::NoSpace
     } else {
@@ -171,12 +172,7 @@ impl Run {
         capture: &Capture,
     ) -> Result<Stage, RecoverError> {
         let Some(handle) = self.reach(at, donor) else { return Ok(failed("the link is cut")) };
-        let source = StateSource::new(
-            &capture.history,
-            &capture.inventory,
-            capture.origin.clone(),
-            handle.rows().clone(),
-        );
+        let source = source(handle, capture);
         let node = &self.machines[at].node;
         let Some(installation) = Installation::begin(&node.member.setup(), source.head())? else {
             return Ok(failed("the state does not fit the WAL"));
@@ -199,9 +195,10 @@ impl Run {
         donor: usize,
         mut donation: Box<Donation>,
     ) -> Result<Stage, RecoverError> {
-        match next_part(&mut donation.source, &self.machines[donor]) {
+        let coverage = &mut self.traffic.record.coverage;
+        match next_part(&mut donation.source, &self.machines[donor], coverage) {
             Ok(Some(part)) => {
-                let appended = donation.receiver.append(&part);
+                let appended = donation.receiver.receive(part);
                 Ok(appended.map_or_else(not_stored, |()| Stage::Receiving { donor, donation }))
             }
             Ok(None) => self.install(at, *donation),

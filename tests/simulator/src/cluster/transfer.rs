@@ -8,9 +8,11 @@ use std::fmt::Display;
 use quorate_server::logic::mvcc::read::ReadError;
 use quorate_server::logic::replica::{Capture, Event};
 use quorate_server::member::peer::{self, StateStorage};
-use quorate_server::member::runtime::handle::RequestError;
+use quorate_server::member::runtime::handle::{Handle, RequestError};
 use quorate_server::storage::data_dir::DataDir;
-use quorate_server::storage::state::{StatePart, StateReceiver, StateSource};
+use quorate_server::storage::state::{
+    ReceiveError, SentForms, SentPart, SentRow, StateReceiver, StateSource,
+};
 
 use super::machine::Machine;
 use crate::clients::tasks::Tasks;
@@ -50,9 +52,7 @@ impl Transfer {
         if is_busy {
             return Err("the receiver is busy".to_owned());
         }
-        let rows = sender.handle.rows().clone();
-        let source =
-            StateSource::new(&capture.history, &capture.inventory, capture.origin.clone(), rows);
+        let source = source(&sender.handle, capture);
         let store =
             storage(&machines[to].node, &process.data_dir).receiver(source.head()).map_err(text)?;
         let stage = Stage::Sending(Box::new(source), Box::new(store));
@@ -108,8 +108,8 @@ impl Transfer {
                 let [sender, receiver] =
                     machines.get_disjoint_mut([self.from, self.to]).map_err(text)?;
                 let process = receiver.process.as_ref().ok_or("the receiver has exited")?;
-                if let Some(part) = next_part(source, sender)? {
-                    return store.append(&part).map_err(text);
+                if let Some(part) = next_part(source, sender, coverage)? {
+                    return store.receive(part).inspect_err(assert_intact).map_err(text);
                 }
                 let (handle, head) = (process.handle.clone(), source.head().clone());
                 let answer = async move { peer::offer(&handle, &head).await };
@@ -152,16 +152,34 @@ pub(super) fn storage(node: &Node, data_dir: &DataDir) -> StateStorage {
     StateStorage::new(&node.disk().shared(), data_dir).with_compression(node.member.compression())
 }
 
+/// Begins to read a state. A quarter of the states have only plain rows, as for a receiver of release 0.8.
+pub(super) fn source(sender: &Handle, capture: &Capture) -> StateSource {
+    let Capture { history, inventory, origin } = capture;
+    let is_plain = inventory.applied_index.is_multiple_of(4);
+    let forms = if is_plain { SentForms::Plain } else { SentForms::AsStored };
+    StateSource::new(history, inventory, origin.clone(), sender.rows().clone(), forms)
+}
+
 /// Reads the next part of a state, and reports damage as the server does.
 pub(super) fn next_part(
     source: &mut StateSource,
     sender: &Machine,
-) -> Result<Option<StatePart>, String> {
+    coverage: &mut Coverage,
+) -> Result<Option<SentPart>, String> {
     let part = source.next_part();
+    let is_compressed = |row: &SentRow| matches!(row, SentRow::Compressed { .. });
+    if matches!(&part, Ok(Some(part)) if part.rows.iter().any(is_compressed)) {
+        coverage.reach(Rare::CompressedRowSent);
+    }
     if let (Err(ReadError::Rows(error)), Some(process)) = (&part, &sender.process) {
         process.handle.report_read_error(error);
     }
     part.map_err(text)
+}
+
+/// The simulated links change no bytes, so a corrupt row in a state means that its sender has failed to notice damage.
+pub(super) fn assert_intact(error: &ReceiveError) {
+    assert!(!matches!(error, ReceiveError::CorruptRow(_)), "{error}");
 }
 
 fn text(error: impl Display) -> String {

@@ -15,7 +15,7 @@ use quorate_server::logic::replica::{
 use quorate_server::member::peer::{self, StateStorage};
 use quorate_server::member::runtime::RunError;
 use quorate_server::member::runtime::handle::{Answer, Handle, RequestError};
-use quorate_server::storage::state::StateSource;
+use quorate_server::storage::state::{SentForms, StateSource};
 
 use super::mistakes::{self, Mistake};
 use crate::clients::tasks::{Pending, Tasks};
@@ -252,13 +252,19 @@ impl World {
         at: usize,
     ) -> Result<(), Violation> {
         let Capture { history, inventory, origin } = capture;
-        let mut source = StateSource::new(history, inventory, origin.clone(), donor.rows().clone());
+        let mut source = StateSource::new(
+            history,
+            inventory,
+            origin.clone(),
+            donor.rows().clone(),
+            SentForms::AsStored,
+        );
         let machine = &mut self.machines[at];
         let Some(Running { process, .. }) = &mut machine.running else { return Ok(()) };
         let storage = StateStorage::new(&machine.member.disk().shared(), &process.data_dir);
         let mut receiver = storage.receiver(source.head()).map_err(failed)?;
         while let Some(part) = source.next_part().map_err(failed)? {
-            receiver.append(&part).map_err(failed)?;
+            receiver.receive(part).map_err(failed)?;
         }
         receiver.finish().map_err(failed)?;
         let handle = process.handle.clone();

@@ -158,3 +158,81 @@ fn salvage_names_the_key_of_a_corrupt_compressed_row() {
     assert!(rows == [2, 3, 4, 6, 7, 8].map(pod));
     assert_eq!(readable.lost(), [(Revision::new(5, 0), Some("pod5".into()))].into());
 }
+
+/// Returns the rows of a store with this setting, as it would send them.
+fn sent_pods(is_on: bool, mains: Range<i64>) -> Vec<SentRow> {
+    let fs = TestFs::default();
+    let mut store = open(&fs).store;
+    store.set_compression(Compression::of_setting(is_on));
+    store.flush(pods(mains)).unwrap();
+    let bounds = ScanBounds { rows_max: usize::MAX, bytes_max: usize::MAX };
+    let mut rows = Vec::new();
+    let mut compressed = BTreeMap::new();
+    let reader = store.reader();
+    reader.scan_with_compressed(Revision::default(), bounds, &mut rows, &mut compressed).unwrap();
+    assert_eq!(compressed.len(), if is_on { rows.len() } else { 0 });
+    rows.into_iter().map(|row| SentRow::of(row, &mut compressed)).collect()
+}
+
+/// Receives each of `rows` as a part of the state after entry 40, and installs that state if it is complete.
+fn receive(fs: &TestFs, is_on: bool, rows: Vec<SentRow>) -> Result<(), ReceiveError> {
+    let snap = Path::new("member/snap");
+    fs.shared().create_dir_all(snap).unwrap();
+    let head = StateHead { index: 40, term: 2, revision: 30, ..StateHead::default() };
+    let compression = Compression::of_setting(is_on);
+    let mut receiver =
+        StateReceiver::create(fs.shared(), snap, options().identity, &head, compression)?;
+    for row in rows {
+        receiver.receive(SentPart { records: Vec::new(), rows: vec![row] })?;
+    }
+    receiver.finish()?;
+    assert!(install(&fs.shared(), snap, 40, Path::new(PATH)).unwrap());
+    Ok(())
+}
+
+#[test]
+fn received_store_has_the_form_of_its_own_setting_whatever_was_sent() {
+    for receiver_compresses in [false, true] {
+        let [of_plain, of_compressed] = [false, true].map(|sender_compresses| {
+            let fs = TestFs::default();
+            receive(&fs, receiver_compresses, sent_pods(sender_compresses, 2..31)).unwrap();
+            assert_has_pods(&fs, 2..31);
+            let store = open(&fs).store;
+            assert_eq!(store.is_compressed(), receiver_compresses);
+            (store.header.live_bytes, store.meter.file_bytes())
+        });
+        assert_eq!(of_plain, of_compressed, "the form on the link has changed the disk space");
+    }
+}
+
+#[test]
+fn corrupt_row_ends_the_transfer_and_leaves_no_file() {
+    let rows = sent_pods(true, 2..5);
+    let SentRow::Compressed { key, raw } = rows[1].clone() else { panic!("a Pod compresses") };
+    let flipped = |at: usize| {
+        let mut bytes = raw.to_vec();
+        bytes[at] ^= 1;
+        bytes
+    };
+    // A faulty codec would give its wrong output a valid last checksum.
+    let mut miscoded = flipped(raw.len() / 2);
+    let (covered, last) = miscoded.split_last_chunk_mut().unwrap();
+    *last = (!checksum::checksum(key.as_bytes(), covered)).to_le_bytes();
+    let plain = checksum::add_checksum(key.as_bytes(), &pod(3).stored, &mut Vec::new()).to_vec();
+    let SentRow::Compressed { raw: of_other_key, .. } = &rows[2] else {
+        panic!("a Pod compresses")
+    };
+    let cut = raw[..raw.len() - 1].to_vec();
+
+    for corrupt in [flipped(0), flipped(raw.len() - 1), miscoded, plain, of_other_key.to_vec(), cut]
+    {
+        for receiver_compresses in [false, true] {
+            let mut rows = rows.clone();
+            rows[1] = SentRow::Compressed { key, raw: corrupt.clone().into() };
+            let fs = TestFs::default();
+            let refusal = receive(&fs, receiver_compresses, rows);
+            assert!(matches!(refusal, Err(ReceiveError::CorruptRow(_))), "{refusal:?}");
+            assert!(fs.shared().read_dir(Path::new("member/snap")).unwrap().is_empty());
+        }
+    }
+}
