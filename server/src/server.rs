@@ -159,7 +159,11 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     let (services_sender, services) = watch::channel(None);
     let listeners = Listeners::open(config, &tls, services, &progress, &metrics)?;
     let election_timeout = options::election_timeout(config);
-    let security = PeerSecurity::new(tls.peer.clone(), config.listen.tls.peer_hosts.clone());
+    let security = PeerSecurity::new(
+        tls.peer.clone(),
+        config.listen.tls.peer_hosts.clone(),
+        config.listen.http.clone(),
+    );
     let peer_server = PeerServer::bind_with(config.listen.peer.clone(), security)?;
 
     let mut setup = options::setup(config, Arc::new(OsFs))?;

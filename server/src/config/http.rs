@@ -1,5 +1,9 @@
 //! The settings for HTTP requests other than gRPC: the JSON gateway, CORS and the host allow list.
 
+use http::Request;
+use http::header::HOST;
+use http::uri::Authority;
+
 use super::settings::Settings;
 use super::urls::host_of;
 
@@ -29,6 +33,25 @@ impl Default for HttpConfig {
             advertised_hosts: AllowList::default(),
         }
     }
+}
+
+impl HttpConfig {
+    /// Returns whether `--host-whitelist` allows a request without TLS.
+    pub(crate) fn allows_host<B>(&self, request: &Request<B>) -> bool {
+        let is_listed = |dialed: Authority| self.hosts.names(bare_host(&dialed));
+        self.hosts.allows_all() || authority(request).is_some_and(is_listed)
+    }
+}
+
+/// Returns the host without the brackets of an IPv6 address.
+pub(crate) fn bare_host(authority: &Authority) -> &str {
+    authority.host().trim_matches(['[', ']'])
+}
+
+/// Returns the host and the port that the client of a request has dialed.
+pub(crate) fn authority<B>(request: &Request<B>) -> Option<Authority> {
+    let of_header = || Authority::try_from(request.headers().get(HOST)?.as_bytes()).ok();
+    request.uri().authority().cloned().or_else(of_header)
 }
 
 impl AllowList {

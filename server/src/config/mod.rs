@@ -60,6 +60,7 @@ pub(crate) use cluster::{Members, parse_members};
 pub(crate) use first_start::{FirstStart, MemberSource, RegistryConfig, SrvConfig};
 pub(crate) use flags::{member_args, member_variables, takes_value, unsupported_flags_help};
 pub use http::{AllowList, HttpConfig};
+pub(crate) use http::{authority, bare_host};
 pub use jwt::{Claims, Jwt};
 pub(crate) use near_miss::typos;
 pub(crate) use quorate_proto::targets::RESTORED_REVISIONS;

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use anyhow::Context as _;
 use quorate_harness::login::Login;
-use quorate_harness::process::{Ports, START_DEADLINE, Server};
+use quorate_harness::process::{Ports, START_DEADLINE, Server, get_plain};
 use quorate_proto::etcdserverpb::{MemberAddRequest, MemberAddResponse};
 use serde_json::Value;
 
@@ -84,6 +84,18 @@ fn peer_port_takes_no_rpc_by_http1() -> Outcome {
     let (head, body) = exchange(&server, "POST /quoratepb.Peer/ListMembers", rest)?;
     assert!(head.starts_with("HTTP/1.1 404"), "{head}");
     assert!(body.contains("clients use --listen-client-urls"), "{body}");
+    Ok(())
+}
+
+#[test]
+fn host_whitelist_covers_the_pages_of_the_peer_port() -> Outcome {
+    let server = Server::start(&quorate().with(&["--host-whitelist=127.0.0.1"]))?;
+    let address = server.peer_url().trim_start_matches("http://").parse()?;
+    for path in ["/members", "/version"] {
+        assert_eq!(get_plain(address, path, START_DEADLINE)?.0, 200);
+        let (head, body) = send(&server, &format!("GET {path}"))?;
+        assert!(head.starts_with("HTTP/1.1 421") && body.contains("--host-whitelist"), "{head}");
+    }
     Ok(())
 }
 

@@ -13,14 +13,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use http::header::{
-    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HOST,
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
     ORIGIN, VARY,
 };
 use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, Request};
 use parking_lot::Mutex;
 
-use crate::config::HttpConfig;
+pub(super) use crate::config::authority;
+use crate::config::{HttpConfig, bare_host};
 use crate::member::grpc::gateway::WebSocketSession;
 
 /// One connection of a client.
@@ -52,9 +53,7 @@ impl Link {
     }
 
     pub(super) fn allows_host<B>(&self, request: &Request<B>) -> bool {
-        let hosts = &self.config.hosts;
-        let is_listed = |dialed: Authority| hosts.names(bare_host(&dialed));
-        self.is_tls || hosts.allows_all() || authority(request).is_some_and(is_listed)
+        self.is_tls || self.config.allows_host(request)
     }
 
     pub(super) fn page_trust<B>(&self, request: &Request<B>) -> PageTrust {
@@ -121,14 +120,4 @@ impl Link {
         }
         end
     }
-}
-
-/// Returns the host without the brackets of an IPv6 address.
-fn bare_host(authority: &Authority) -> &str {
-    authority.host().trim_matches(['[', ']'])
-}
-
-pub(super) fn authority<B>(request: &Request<B>) -> Option<Authority> {
-    let of_header = || Authority::try_from(request.headers().get(HOST)?.as_bytes()).ok();
-    request.uri().authority().cloned().or_else(of_header)
 }

@@ -15,6 +15,7 @@ use crate::storage::data_dir::APPLY_LEVEL;
 /// The response to a client that has mistaken the port.
 pub(super) const WRONG_PORT: &str =
     "this port is for other members; clients use --listen-client-urls";
+pub(super) const FOREIGN_HOST: &str = "--host-whitelist lacks the name in the Host header";
 const JSON: &str = "application/json";
 
 /// A member with etcd's fields, in etcd's order.

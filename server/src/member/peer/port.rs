@@ -99,12 +99,21 @@ pub(super) async fn serve(
             let certificate = session.certificate();
             let (open, over_budget) = strangers.open("");
             let account = open.account();
-            let intake = Intake::new(&account, matches!(stream, Either::Right(_)));
+            let is_tls = matches!(stream, Either::Right(_));
+            let intake = Intake::new(&account, is_tls);
             let stream = TokioIo::new(intake.meter(stream));
             let is_peer = OnceCell::new();
             let arrived = Arc::default();
-            let caller =
-                Arc::new(Caller { slot, account, intake, address, certificate, is_peer, arrived });
+            let caller = Arc::new(Caller {
+                slot,
+                account,
+                intake,
+                address,
+                is_tls,
+                certificate,
+                is_peer,
+                arrived,
+            });
             let answer =
                 service_fn(|request| answer(Arc::clone(&service), Arc::clone(&caller), request));
             let must_close = async {
@@ -149,6 +158,7 @@ struct Caller {
     account: Account,
     intake: Intake,
     address: Option<IpAddr>,
+    is_tls: bool,
     certificate: Option<Arc<Certificate>>,
     is_peer: OnceCell<()>,
     /// Signals bytes of any request.
@@ -214,7 +224,12 @@ async fn route(
 ) -> Result<Response<tonic::body::Body>, Infallible> {
     let path = request.uri().path();
     if !is_rpc(&request) {
+        // A web page can point its own host name at this port (DNS rebinding).
+        let is_foreign = !caller.is_tls && !service.security.http.allows_host(&request);
         let page = match caller.check_certificate(&service).await {
+            Ok(()) if is_foreign => {
+                pages::error(StatusCode::MISDIRECTED_REQUEST, pages::FOREIGN_HOST)
+            }
             Ok(()) => pages::answer(&service, request.method(), path),
             Err(refusal) => pages::error(StatusCode::FORBIDDEN, refusal.message()),
         };

@@ -28,7 +28,7 @@ use tokio::task::JoinSet;
 use tonic::Status;
 
 use super::{Peers, SILENCE_MAX};
-use crate::config::{Schemes, host_of, is_tls};
+use crate::config::{HttpConfig, Schemes, host_of, is_tls};
 use crate::logic::state_machine::Member;
 use crate::member::net::{Connector, DialedWith, Tls};
 use crate::member::runtime::handle::Handle;
@@ -53,6 +53,8 @@ pub(crate) struct PeerSecurity {
     hosts: Option<RwLock<Vec<String>>>,
     /// Held during a search in the lists of peers. Members that refuse each other would multiply such searches.
     search: tokio::sync::Mutex<()>,
+    /// Has the host names under which a caller without TLS gets pages.
+    pub(super) http: HttpConfig,
 }
 
 /// The way to one peer URL.
@@ -62,8 +64,8 @@ pub(super) struct Dial {
 }
 
 impl PeerSecurity {
-    pub(crate) fn new(tls: Option<Arc<Tls>>, hosts: Option<Vec<String>>) -> Self {
-        Self { tls, hosts: hosts.map(RwLock::new), search: Default::default() }
+    pub(crate) fn new(tls: Option<Arc<Tls>>, hosts: Option<Vec<String>>, http: HttpConfig) -> Self {
+        Self { tls, hosts: hosts.map(RwLock::new), search: Default::default(), http }
     }
 
     /// Returns how to connect to a member at `url`.
