@@ -4,7 +4,8 @@
     driver.py --server PATH NAME=COMMAND...
 
 PATH is a `quorate` or an `etcd`, because both have the same flags. The driver runs COMMAND with the address of the
-server (HOST:PORT) as its last argument. The program prints and flushes these lines:
+server (HOST:PORT) as its last argument. The server also listens on the Unix socket `socket:0` in the program's working
+directory. The program prints and flushes these lines:
 
     ok CLAIM    the test of a claim passed
     RESTART     the driver kills the server, restarts it on the same data and ports, and answers RESTARTED on stdin
@@ -30,6 +31,7 @@ from harness.processes import Failed, Sandbox
 
 SUITE_SECONDS_MAX = 150
 START_SECONDS_MAX = 60
+UNIX_SOCKET = "socket:0"
 
 
 class Server(Member):
@@ -117,6 +119,7 @@ def run(name, command, options):
     try:
         with Sandbox(START_SECONDS_MAX) as sandbox:
             server = Server(sandbox, options.server)
+            server.listen_url = f"{server.url},unix://{UNIX_SOCKET}"
             server.start()
             follow(Suite(command, server.address, sandbox), server, claims)
     except (Failed, OSError, subprocess.TimeoutExpired) as failure:

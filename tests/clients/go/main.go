@@ -33,7 +33,7 @@ func main() {
 	s := &suite{endpoint: os.Args[len(os.Args)-1], driver: bufio.NewReader(os.Stdin)}
 	s.client = s.connect()
 	defer s.client.Close()
-	for _, group := range [][]claim{kvClaims, watchClaims, leaseClaims, concurrencyClaims, wrapperClaims, maintenanceClaims} {
+	for _, group := range [][]claim{kvClaims, watchClaims, leaseClaims, concurrencyClaims, wrapperClaims, maintenanceClaims, floodClaims} {
 		for _, c := range group {
 			ctx, cancel := context.WithTimeout(context.Background(), 2*waitMax)
 			fmt.Fprintln(os.Stderr, "running:", c.name)

@@ -289,8 +289,8 @@ fn unread_last_responses_stay_within_the_limit() -> Result<()> {
     Ok(())
 }
 
-/// The first put of each writer waits for the disk, and the second waits in the receive queue. Writers on HTTP/2 fill
-/// that queue only on a far link, where the kernel enlarges it.
+/// The first put of each writer waits for the disk, and the second waits in the receive queue. Writers on HTTP/2 are
+/// slowed by their window instead.
 #[test]
 fn waiting_writers_stay_within_the_limit() -> Result<()> {
     let put = |padding_bytes| {
@@ -333,7 +333,7 @@ fn far_client_with_full_buffers_keeps_its_connection() -> Result<()> {
         let channel = connect_once(&FAR.lead_to(member.server.address()).await?).await?;
         let mut kv = KvClient::new(channel).max_decoding_message_size(usize::MAX);
 
-        // The puts exceed what the member reads ahead, so they wait in its socket.
+        // The puts exceed the connection's window, so they wait in the client.
         let mut puts = JoinSet::new();
         for key in 0..KEYS {
             let mut kv = kv.clone();

@@ -1,4 +1,4 @@
-//! Clients that give up while a member does not read their connection, because it is frozen or holds 8 MiB of their writes.
+//! Clients that give up while a member is frozen, or holds so many of their writes that it takes no more.
 //! Their writes must not act, while a client that still waits is served.
 
 use std::ops::Range;
@@ -11,6 +11,7 @@ use quorate_harness::load::connect_once;
 use quorate_harness::login::Login;
 use quorate_harness::process::tls::{self, TlsFiles};
 use quorate_harness::process::{Ports, Program, START_DEADLINE};
+use quorate_harness::raw::WIDE_WINDOW_BYTES;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -19,19 +20,21 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 use super::abandoned::{LOCK_KEY, PENDING, Scene, lock, unlock};
+use super::flow_control::client::WindowClient;
+use super::flow_control::{SMALL_BUDGET, use_up_window};
 use super::slow_disk::until;
 use super::{Outcome, quorate, runtime};
 
 const VALUE_BYTES: usize = 1_000_000;
 const DEADLINE: Duration = Duration::from_secs(60);
 
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
+pub(super) const DATA: u8 = 0;
+pub(super) const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
-const SETTINGS: u8 = 4;
-const PING: u8 = 6;
-const END_STREAM: u8 = 1;
-const ACK: u8 = 1;
+pub(super) const SETTINGS: u8 = 4;
+pub(super) const PING: u8 = 6;
+pub(super) const END_STREAM: u8 = 1;
+pub(super) const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 
 const WEBSOCKET_TEXT: u8 = 0x81;
@@ -98,6 +101,7 @@ impl Listeners {
                 scene.follower().url(),
                 scene.follower().folder().join("socket").display()
             ),
+            format!("--quorate-client-bytes={SMALL_BUDGET}"),
             format!("--cert-file={}", files.path("cert-file").display()),
             format!("--key-file={}", files.path("key-file").display()),
         ];
@@ -287,19 +291,35 @@ async fn read_through_frame(
     }
 }
 
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let [_, len @ ..] = u32::try_from(payload.len()).expect("frames are short").to_be_bytes();
     [&len[..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
+/// Returns the frame that begins a call of a method such as `KV/Put`.
+pub(super) fn call_head(stream: u32, method: &str) -> Vec<u8> {
+    call_head_with(stream, method, b"")
+}
+
+/// As [`call_head`], with further fields in HPACK.
+pub(super) fn call_head_with(stream: u32, method: &str, fields: &[u8]) -> Vec<u8> {
+    let path = format!("/etcdserverpb.{method}");
+    let start = [0x83, 0x86, 0x04, u8::try_from(path.len()).expect("paths are short")];
+    let rest = b"\x01\x01x\x0f\x2b\x09grpc-go/1\x0f\x10\x10application/grpc\0\x02te\x08trailers";
+    frame(HEADERS, END_HEADERS, stream, &[&start, path.as_bytes(), rest, fields].concat())
+}
+
+pub(super) fn grpc_message(message: &impl prost::Message) -> Vec<u8> {
+    let len = u32::try_from(message.encoded_len()).expect("messages are short");
+    [&[0][..], &len.to_be_bytes(), &message.encode_to_vec()].concat()
+}
+
 /// Returns the frames of a put by gRPC.
 fn grpc_put(stream: u32, key: &str, value_bytes: usize) -> Vec<u8> {
-    let fields = b"\x83\x86\x04\x14/etcdserverpb.KV/Put\x01\x01x\x0f\x10\x10application/grpc\0\x02te\x08trailers";
     let value = vec![b'v'; value_bytes].into();
     let put = pb::PutRequest { key: key.to_owned().into(), value, ..Default::default() };
-    let len = u32::try_from(put.encoded_len()).expect("puts are short");
-    let message = [&[0][..], &len.to_be_bytes(), &put.encode_to_vec()].concat();
-    let mut frames = frame(HEADERS, END_HEADERS, stream, fields);
+    let message = grpc_message(&put);
+    let mut frames = call_head(stream, "KV/Put");
     let mut pieces = message.chunks(16 << 10).peekable();
     while let Some(piece) = pieces.next() {
         let flags = if pieces.peek().is_none() { END_STREAM } else { 0 };
@@ -319,7 +339,7 @@ fn bulk_puts(prefix: &str, calls: Range<u32>) -> Vec<u8> {
     Vec::from_iter(streams(calls).map(put)).concat()
 }
 
-fn cancel(stream: u32) -> Vec<u8> {
+pub(super) fn cancel(stream: u32) -> Vec<u8> {
     const CANCEL: u32 = 8;
     frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes())
 }
@@ -401,7 +421,8 @@ fn large_put(key: &str) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), value, prev_kv: true, ..Default::default() }
 }
 
-/// With nine puts, the member has read all bytes. With 60, the close waits behind them in the client's kernel.
+/// With nine puts, the member has read all bytes. With 60, the client ignores its window of 12 MiB, so the member stops
+/// reading, and the close waits behind the puts in the client's kernel.
 #[test]
 fn close_of_bulk_writer_drops_its_puts() -> Outcome {
     const RECEIVED: &str = "etcd_network_client_grpc_received_bytes_total";
@@ -421,7 +442,7 @@ fn close_of_bulk_writer_drops_its_puts() -> Outcome {
             }
             listeners.wait_pending(|puts| puts > 0.0)?;
             let received_bytes = follower.metric(RECEIVED)? - before;
-            ensure!(received_bytes < 11e6, "{case}: the member has read {received_bytes} bytes");
+            ensure!(received_bytes < 15e6, "{case}: the member has read {received_bytes} bytes");
             drop(wire);
             listeners.wait_dropped().context(case)?;
         }
@@ -431,9 +452,39 @@ fn close_of_bulk_writer_drops_its_puts() -> Outcome {
 }
 
 #[test]
+fn client_without_window_can_still_give_up_its_puts() -> Outcome {
+    let listeners = Listeners::start()?;
+    listeners.scene.cut_off()?;
+    let address = listeners.scene.follower().address().into();
+    let mut open = Vec::new();
+    for keeps_connection in [false, true] {
+        let mut client = WindowClient::connect(&address, WIDE_WINDOW_BYTES)?;
+        use_up_window(&mut client, "old")?;
+        listeners.wait_pending(|puts| puts > 0.0)?;
+        if keeps_connection {
+            client.cancel_all();
+            client.write_all()?;
+            open.push(client);
+        } else {
+            drop(client);
+        }
+        listeners.wait_dropped()?;
+    }
+    listeners.scene.heal()?;
+    listeners.check_no_old_keys()
+}
+
+#[test]
 fn cancellations_reach_a_paused_connection() -> Outcome {
     let listeners = Listeners::start()?;
     listeners.scene.cut_off()?;
+    // Unfinished puts make the budget short, so that the member pauses each connection whose writes wait.
+    let mut ballast = listeners.open(Transport::Plaintext, Departure::Http2)?;
+    for stream in streams(0..30) {
+        ballast.send(&call_head(stream, "KV/Put"))?;
+        ballast.send(&frame(DATA, 0, stream, b"\0\0\x10\0\0\x0a"))?;
+    }
+    ballast.ping()?;
     let mut wires = Vec::new();
     for transport in TRANSPORTS {
         let mut wire = listeners.open(transport, Departure::Http2Reset)?;
@@ -530,8 +581,7 @@ fn half_close_that_arrives_with_its_puts_is_served() -> Outcome {
     Ok(())
 }
 
-/// The member probes the writer during the election. The client owes replies to the pings and stops reading, while the
-/// previous values in the responses fill its socket.
+/// The puts wait during the election. Afterwards, the previous values in the responses fill the client's socket.
 #[test]
 fn bulk_writer_gets_through_an_election() -> Outcome {
     for count in [9, 60] {

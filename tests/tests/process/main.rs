@@ -36,6 +36,7 @@ mod equal_disk;
 mod etcd_logs;
 mod failed_restores;
 mod failover;
+mod flow_control;
 mod frames;
 mod full_disk;
 mod full_store;

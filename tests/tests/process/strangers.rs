@@ -50,7 +50,7 @@ const INDEXED: u8 = 0x90;
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const REFLECTION: &str = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
-const GZIP: &[u8] = b"\0\x0dgrpc-encoding\x04gzip";
+pub(super) const GZIP: &[u8] = b"\0\x0dgrpc-encoding\x04gzip";
 
 /// The bytes of one HTTP/2 connection.
 struct Script {
@@ -108,7 +108,7 @@ impl Script {
     }
 }
 
-fn gzipped(message: &[u8]) -> Vec<u8> {
+pub(super) fn gzipped(message: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
     encoder.write_all(message).expect("a vector takes all bytes");
     framed(true, &encoder.finish().expect("a vector takes all bytes"))

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_proto::etcdserverpb::ResponseHeader;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::access::Verifiers;
@@ -28,7 +28,7 @@ use crate::logic::mvcc::read::{Pin, ReadError};
 use crate::logic::mvcc::{self, CachedRows, Compare, CompareRead, Revision};
 use crate::logic::state_machine::{self, with_author};
 use crate::member::fair::FairSemaphore;
-use crate::member::net::{CallMemory, confirm_caller};
+use crate::member::net::{CallMemory, WriteTurn, confirm_caller};
 use crate::member::quota::{Quotas, Reservation};
 use crate::member::runtime::handle::{
     Claim, Committed, Handle, Lane, PROPOSAL_BYTES_MIN, RequestError, Shortage,
@@ -50,14 +50,19 @@ struct Shared {
     verifiers: Verifiers,
     /// Whether reads may wait for the disk on threads of their own. The simulator has no threads.
     has_threads: bool,
-    /// Bounds the steps on these threads, because no account counts the rows that a step has just read.
-    reading: FairSemaphore,
-    /// Bounds the scans of `Usage`, because no account counts their memory.
-    scans: FairSemaphore,
+    readers: Readers,
     quotas: Arc<Quotas>,
     refused_calls: Mutex<RefusedCalls>,
     detached: Detached,
     lock_keys: LockKeys,
+}
+
+/// Bounds the reads whose memory no account counts.
+struct Readers {
+    /// The steps on the threads that wait for the disk, with the rows that they have just read.
+    steps: FairSemaphore,
+    /// The scans of `Usage`.
+    scans: FairSemaphore,
 }
 
 /// The work that outlives its call.
@@ -70,8 +75,8 @@ struct Detached {
 /// The memory of the requests that outlive their calls.
 const DETACHED_BYTES_MAX: usize = 8 << 20;
 
-/// The time for which a full store may keep a connection unread. The shortest lease is renewed with more time to spare.
-const UNREAD_MS_MAX: u64 = 1000;
+/// The time for which a full store may keep the window of a connection closed. The shortest lease is renewed with more time to spare.
+const CLOSED_WINDOW_MS_MAX: u64 = 1000;
 
 /// The most steps of reads that wait for the disk at the same time.
 const READING_STEPS_MAX: usize = 8;
@@ -106,8 +111,10 @@ impl Context {
         has_threads: bool,
     ) -> Self {
         let timers = Timers::new(&metrics);
-        let reading = FairSemaphore::new(READING_STEPS_MAX);
-        let scans = FairSemaphore::new(super::usage::SCANS_MAX);
+        let readers = Readers {
+            steps: FairSemaphore::new(READING_STEPS_MAX),
+            scans: FairSemaphore::new(super::usage::SCANS_MAX),
+        };
         let verifiers = Verifiers::new(auth, handle.status().cluster_id.load(Relaxed), has_threads);
         let load = Load::new();
         let quotas = Arc::default();
@@ -119,8 +126,7 @@ impl Context {
             load,
             verifiers,
             has_threads,
-            reading,
-            scans,
+            readers,
             quotas,
             refused_calls: Mutex::default(),
             detached: Detached {
@@ -182,7 +188,7 @@ impl Context {
     }
 
     pub(super) fn scans(&self) -> &FairSemaphore {
-        &self.shared.scans
+        &self.shared.readers.scans
     }
 
     pub(super) fn timers(&self) -> &Timers {
@@ -338,13 +344,13 @@ impl Context {
 
     /// Waits until the store has room for a command of `bytes`, which has the `turn` of its connection.
     ///
-    /// A connection whose turns are all taken is not read, and it may carry the keep-alives of leases. So the write gives
+    /// Writes with a turn close the window of their connection, which may carry the keep-alives of leases. So the write gives
     /// its turn back, and counts against another limit of its connection. A write beyond that limit keeps its turn, which
     /// slows its client for the moment that a compaction usually takes, and is refused if the wait lasts longer.
     async fn await_room(
         &self,
         caller: &Caller,
-        turn: OwnedSemaphorePermit,
+        turn: WriteTurn<'_>,
         bytes: usize,
         shortage: Shortage,
     ) -> Result<(), RequestError> {
@@ -353,7 +359,7 @@ impl Context {
                 drop(turn);
                 self.handle().await_room(shortage, None).await
             }
-            None => self.handle().await_room(shortage, Some(UNREAD_MS_MAX)).await,
+            None => self.handle().await_room(shortage, Some(CLOSED_WINDOW_MS_MAX)).await,
         }
     }
 
@@ -389,7 +395,7 @@ impl Context {
         }
         // The caller counts the new rows before the next step may begin.
         let (rows, memory) = (Arc::clone(rows), CallMemory::current());
-        let _permit = self.shared.reading.acquire(memory.account().client(), 1).await;
+        let _permit = self.shared.readers.steps.acquire(memory.account().client(), 1).await;
         let waiting = tokio::task::spawn_blocking(move || {
             let result = step(&mut read, rows.as_ref());
             // The call may have been cancelled, but its rows count until they are dropped.

@@ -89,6 +89,7 @@ impl RequestBody {
         call: &CallRecord,
     ) -> Self {
         if is_gzip {
+            call.account.note_compression();
             let memory = call.account.hold_bytes(0);
             inner = gzip::decompressed(inner, limits.message_bytes_max(), memory);
         }

@@ -24,19 +24,14 @@ use super::shedding::{Client, Shedding};
 use crate::config::{Http2Config, HttpConfig};
 use crate::member::grpc::RefusedStream;
 use crate::member::net::{
-    Acceptor, Account, ClientMemory, ClientStream, ClientThreads, ConnectionLimit, Decrypted,
-    FRAME_BYTES_MAX, Intake, Listener, Metered, Presence, Share, Slot, SocketMemory, SocketSender,
-    Stream,
+    Acceptor, Account, CONNECTION_WINDOW_BYTES, ClientMemory, ClientStream, ClientThreads,
+    ConnectionLimit, Decrypted, FRAME_BYTES_MAX, Intake, Listener, Metered, Presence, Share, Slot,
+    SocketMemory, SocketSender, Stream,
 };
 use crate::telemetry::{IntGauge, Metrics};
 
-/// Bytes that a client may send on one stream, and on one connection, before the server reads them.
-///
-/// h2 ends a connection with too many short messages, because it takes them for an attack. It adds up by how much each
-/// message is shorter than 256 bytes, and allows half of the connection's window. The window is large for clients that
-/// create thousands of watchers.
+/// Bytes that a client may send on one stream before the server reads them.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 /// Longest metadata of a call, as in gRPC for Go.
 const HEADER_BYTES_MAX: u32 = 16 << 20;
 /// A stream produces its next piece once fewer bytes wait to be sent. Bytes on their way to the client do not count.
@@ -228,7 +223,7 @@ async fn serve(
     }
     let is_tls = matches!(stream, Either::Right(_));
     let intake = Intake::new(&account, is_tls);
-    let mut stream = ClientStream::new(intake.meter(stream), account.reading());
+    let mut stream = ClientStream::new(intake.meter(stream), &account);
     let socket = SocketMemory::new(&stream, port.stop.clone());
     // Over TLS, probes use HTTP/2 as well. They need `/livez` while the member starts.
     let waits = router.grpc && !session.offers_http1;
@@ -398,7 +393,7 @@ mod tests {
         let (mut client, server) = UnixStream::pair().unwrap();
         let account = Account::default();
         let server = Intake::new(&account, false).meter(Either::Left(Either::Right(server)));
-        let mut stream = ClientStream::new(server, account.reading());
+        let mut stream = ClientStream::new(server, &account);
         let mut router = Router { grpc: true, ..router() };
         assert!(!may_begin(&mut stream, Some(&mut router), Duration::from_millis(5)).await);
         client.write_all(b"POST").await.unwrap();

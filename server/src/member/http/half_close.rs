@@ -217,7 +217,7 @@ mod tests {
         server.writable().await.unwrap();
         let account = Account::default();
         let server = Intake::new(&account, false).meter(Either::Left(Either::Right(server)));
-        let mut stream = ClientStream::new(server, account.reading());
+        let mut stream = ClientStream::new(server, &account);
         let response = vec![7; 8 << 20];
         let (half_close, presence) = (HalfClose::default(), Presence::default());
         let mut served =

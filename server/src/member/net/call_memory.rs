@@ -108,6 +108,10 @@ impl CallMemory {
         call.update();
     }
 
+    pub(super) fn kept_bytes(&self) -> usize {
+        self.0.lock().kept_bytes
+    }
+
     pub(crate) fn turn(&self) -> Option<Arc<Turn>> {
         self.0.lock().turn.clone()
     }

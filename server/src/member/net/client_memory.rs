@@ -3,8 +3,8 @@
 //! `budget` states the rule: responses wait for their turn, and only stopped clients and callers that do not fit are
 //! closed. So a client that reads nothing neither ends the member nor keeps its memory from other clients.
 //!
-//! A connection with many bytes of proposals waits: the server reads nothing further from it until the log has taken
-//! some. So the requests of a client that only writes wait in its socket, and then in the client.
+//! `backpressure` limits the writes that a connection has in progress. So the requests of a client that only writes wait
+//! in the client.
 //!
 //! `intake` counts the bytes that hyper holds. `call_memory` counts a request, and the rows of a tiny reply. A `turn` counts
 //! the pieces of any other reply, and `socket_memory` what waits in the kernel. All of these are estimates.
@@ -19,10 +19,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_transport::Certificate;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::Instant;
-use tokio_util::sync::{CancellationToken, PollSemaphore};
+use tokio_util::sync::CancellationToken;
 
+use super::backpressure::{Backpressure, WriteTurn};
 use super::budget::{Activity, Amount, BACKLOG_BYTES, Budget, Flags, Pool, Pressure};
 use super::call_memory::CallMemory;
 use super::socket_memory::Backlog;
@@ -36,9 +37,6 @@ pub(super) const CALL_BYTES: usize = 6 << 10;
 const PIECE_BYTES: usize = 1 << 10;
 /// The unary calls of one connection that may wait for their reply or for the client to read it.
 pub(crate) const CALLS_MAX: usize = 10_000;
-/// The most bytes of proposals that one connection may have in the log's queue, and the least in a small budget.
-const PROPOSAL_BYTES_MAX: usize = 8 << 20;
-const PROPOSAL_BYTES_MIN: usize = 1 << 20;
 /// A connection that adds at most so many bytes at once is [never refused](Account::has_room).
 const SMALL_STEP_BYTES: usize = 64 << 10;
 /// The most logins that one connection may have in the queue for passwords.
@@ -95,10 +93,9 @@ struct Owner {
 
 /// Gives turns to the requests of one connection, in the order of their arrival.
 struct Turns {
-    proposals: Arc<Semaphore>,
+    backpressure: Backpressure,
     /// The writes that wait for room in the store. They have the same limit as the proposals.
     without_room: Semaphore,
-    proposal_bytes_max: usize,
     logins: Semaphore,
     responses: WaitingResponses,
 }
@@ -113,22 +110,6 @@ pub(crate) struct Held {
     amount: Amount,
 }
 
-/// Counts a proposal in [`Flags::waiting_proposals`], until it has its turn or its call ends.
-struct WaitingProposal<'a>(&'a Flags);
-
-impl<'a> WaitingProposal<'a> {
-    fn new(flags: &'a Flags) -> Self {
-        flags.waiting_proposals.fetch_add(1, Relaxed);
-        Self(flags)
-    }
-}
-
-impl Drop for WaitingProposal<'_> {
-    fn drop(&mut self) {
-        self.0.waiting_proposals.fetch_sub(1, Relaxed);
-    }
-}
-
 /// A piece of a reply, with a value that lives until the piece is sent.
 struct Unsent<T>(Bytes, T);
 
@@ -141,6 +122,11 @@ impl<T> AsRef<[u8]> for Unsent<T> {
 /// Returns `bytes`, which keep `owner` alive until they are dropped.
 pub(super) fn keep_with(bytes: Bytes, owner: impl Send + 'static) -> Bytes {
     Bytes::from_owner(Unsent(bytes, owner))
+}
+
+/// Returns the part of a holder's memory that no window of HTTP/2 bounds: an open call, or a reply that is not sent.
+fn call_bytes(amount: Amount) -> usize {
+    if amount.pieces > 0 { amount.bytes } else { amount.requests * CALL_BYTES }
 }
 
 fn scan_bytes_max(budget: &Budget) -> usize {
@@ -257,13 +243,11 @@ impl Default for Turns {
 }
 
 impl Turns {
-    /// Lets the proposals of several connections fit into a budget.
     fn within(budget_bytes: usize) -> Self {
-        let proposal_bytes_max = (budget_bytes / 8).clamp(PROPOSAL_BYTES_MIN, PROPOSAL_BYTES_MAX);
+        let backpressure = Backpressure::within(budget_bytes);
         Self {
-            proposals: Arc::new(Semaphore::new(proposal_bytes_max)),
-            without_room: Semaphore::new(proposal_bytes_max),
-            proposal_bytes_max,
+            without_room: Semaphore::new(backpressure.limits.proposal_bytes),
+            backpressure,
             logins: Semaphore::new(LOGINS_MAX),
             responses: WaitingResponses::default(),
         }
@@ -430,32 +414,39 @@ impl Account {
         self.held().requests > 0
     }
 
-    /// Returns a semaphore without permits while proposals of the connection wait for their turn.
-    pub fn reading(&self) -> PollSemaphore {
-        PollSemaphore::new(Arc::clone(&self.owner.turns.proposals))
+    pub(super) fn backpressure(&self) -> &Backpressure {
+        &self.owner.turns.backpressure
     }
 
-    /// Waits for the turn of a proposal, which ends when the permit is dropped.
-    pub(crate) async fn turn(&self, bytes: usize) -> OwnedSemaphorePermit {
-        let Turns { proposals, proposal_bytes_max, .. } = &self.owner.turns;
-        let permits = bytes.min(*proposal_bytes_max) as u32;
-        if let Ok(turn) = Arc::clone(proposals).try_acquire_many_owned(permits) {
-            return turn;
-        }
-        let _waiting = WaitingProposal::new(&self.owner.flags);
-        let turn = Arc::clone(proposals).acquire_many_owned(permits);
-        turn.await.expect("the semaphore is never closed")
+    /// Notes whether the member leaves the connection unread, because its writes wait.
+    pub(super) fn note_paused(&self, is_paused: bool) {
+        self.owner.flags.is_paused.store(is_paused, Relaxed);
+    }
+
+    /// Notes that the client compresses its requests, so that its window no longer bounds their memory.
+    pub(crate) fn note_compression(&self) {
+        self.backpressure().note_compression();
+    }
+
+    /// Returns whether the connections should take no more memory than they must.
+    pub(super) fn is_budget_short(&self) -> bool {
+        self.with_budget(|budget, _| budget.is_half_taken())
+    }
+
+    /// Waits for the turn of a proposal. The proposal takes up a part of the connection's window until the turn is dropped.
+    pub(crate) fn turn(&self, bytes: usize) -> impl Future<Output = WriteTurn<'_>> {
+        self.backpressure().turn(bytes)
     }
 
     /// Returns the bytes of the proposals that have their [`Account::turn`], or the limit if others wait for it.
     pub(crate) fn proposal_bytes(&self) -> usize {
-        self.owner.turns.proposal_bytes_max - self.owner.turns.proposals.available_permits()
+        self.backpressure().proposal_bytes()
     }
 
     /// Counts a write that waits for room in the store, until the permit is dropped. Returns `None` beyond the limit.
     pub(crate) fn try_wait_for_room(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
-        let Turns { without_room, proposal_bytes_max, .. } = &self.owner.turns;
-        without_room.try_acquire_many(bytes.min(*proposal_bytes_max) as u32).ok()
+        let permits = bytes.min(self.backpressure().limits.proposal_bytes) as u32;
+        self.owner.turns.without_room.try_acquire_many(permits).ok()
     }
 
     /// Waits for the turn of a login. So one connection cannot fill the queue for passwords.
@@ -541,6 +532,7 @@ impl Held {
     fn set(&mut self, amount: Amount) {
         let old = std::mem::replace(&mut self.amount, amount);
         if old != amount {
+            self.account.backpressure().replace_call_bytes(call_bytes(old), call_bytes(amount));
             self.account.with_budget(|budget, id| budget.change(id, old, amount));
         }
     }
@@ -554,8 +546,6 @@ impl Drop for Held {
 
 #[cfg(test)]
 mod tests {
-    use std::task::{Context, Waker};
-
     use super::*;
     use crate::member::net::budget::TABLE_BYTES;
 
@@ -603,20 +593,5 @@ mod tests {
         assert_eq!((open.account().calls(), &rest[..]), (1, &b"ply"[..]));
         drop(rest);
         assert_eq!((open.account().calls(), open.account().held().bytes), (0, TABLE_BYTES));
-    }
-
-    #[tokio::test]
-    async fn connection_is_not_read_while_proposals_wait() {
-        let (open, _closed) = ClientMemory::new(usize::MAX).open("a");
-        let (mut reading, account) = (open.account().reading(), open.account());
-        let first = account.turn(PROPOSAL_BYTES_MAX).await;
-        let mut second = Box::pin(account.turn(PROPOSAL_BYTES_MAX));
-        let mut cx = Context::from_waker(Waker::noop());
-        assert!(second.as_mut().poll(&mut cx).is_pending());
-        assert!(reading.poll_acquire(&mut cx).is_pending());
-        drop(first);
-        assert!(reading.poll_acquire(&mut cx).is_pending(), "the second proposal came first");
-        drop(second.await);
-        assert!(reading.poll_acquire(&mut cx).is_ready());
     }
 }

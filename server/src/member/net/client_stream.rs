@@ -1,19 +1,26 @@
 //! The bytes of a client connection, before hyper reads them.
 //!
-//! **Requests wait while the client does not read**, and while many of its proposals wait for the log. Otherwise a client
-//! that only writes would fill the memory with replies or requests.
+//! Incoming bytes pass `frames`, and outgoing bytes of HTTP/2 pass `outbox`. Both pass `window`.
 //!
-//! Incoming bytes pass `frames`, and outgoing bytes of HTTP/2 pass `outbox`.
+//! **A client that writes is slowed by its window, and a connection is left unread only as a last resort.** `backpressure`
+//! has the rule. Without it, a client that only writes would fill the memory with replies or requests.
+//!
+//! # Reading while the socket is full
+//!
+//! A client may stop reading until it can write: gRPC for Go does so once 100 finished calls wait behind its blocked
+//! writer. So the member must read on. But h2 stops reading while it cannot write the answer to a ping or to new settings:
+//!
+//! - The client's pings bypass h2, because gRPC for Go sends them all the time.
+//! - Settings are rare, and h2 must see them. The outbox then takes the frame that is in the way of the answer.
 //!
 //! # Probes of HTTP/2
 //!
 //! `presence` probes a paused connection with pings. The client owes a reply to each, but cannot send it, because the
 //! member does not read. A client stops reading when it owes too many replies: h2 after one, and gRPC for Go after 50
-//! or more. If responses then fill the socket, each side waits for the other to read. Three rules prevent that deadlock:
+//! or more. If responses then fill the socket, each side waits for the other to read. Two rules prevent that deadlock:
 //!
 //! - Each probe is only one byte of a ping, and at most [`UNANSWERED_PINGS_MAX`] pings have no reply.
 //! - While a ping has no reply, a full socket does not stop the reading, for at most [`PING_REPLY_BYTES_MAX`].
-//! - Meanwhile, the client's own pings bypass h2, which would stop reading too until it had written their replies.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -25,10 +32,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
-use tokio_util::sync::PollSemaphore;
 
+use super::client_memory::{Account, Held};
 use super::frames::{CONTROL_BYTES_MAX, Control, Frames, PROBE_PING};
 use super::outbox::Outbox;
+use super::window::{Outgoing, Window};
 
 /// The most bytes that [`Sender::poll_half_close`] reads. During an upload, hyper gets the whole body in such pieces.
 const READ_AHEAD_BYTES: usize = 16 << 10;
@@ -40,6 +48,8 @@ const RESPONSE_PREFIX: &[u8] = b"HTTP/1.";
 const UNANSWERED_PINGS_MAX: usize = 32;
 /// Once the member has read so many bytes after a ping, the client's socket has had room for the reply.
 const PING_REPLY_BYTES_MAX: usize = 8 << 20;
+/// The memory of a stream in h2 whose call has ended, with a short refusal.
+const ENDED_STREAM_BYTES: usize = 2 << 10;
 
 /// A connection to a client.
 pub(crate) struct ClientStream<S>(Arc<Mutex<State<S>>>);
@@ -50,6 +60,9 @@ pub(crate) struct Sender<S>(Arc<Mutex<State<S>>>);
 struct State<S> {
     stream: S,
     frames: Frames,
+    window: Window,
+    /// Counts the memory that reading on has added to a full socket.
+    held: Held,
     /// The client takes no more bytes.
     is_write_blocked: bool,
     /// The number of writes that the client has taken.
@@ -59,35 +72,40 @@ struct State<S> {
     outbox: Outbox,
     /// Whether writes wait in the outbox for the [`Sender`].
     collects: bool,
-    /// Has permits unless the next requests must wait.
-    reading: PollSemaphore,
+    /// h2 has not read all that it can. So it writes only to make room for an answer, without which it does not read on.
+    is_reading: bool,
     /// The last read has stopped at a request, because proposals wait.
     is_paused: bool,
     /// h2 has written since its last flush, so a frame may be incomplete.
     is_within_frame: bool,
+    probe: Probe,
+}
+
+/// The state of the pings with which `presence` probes a client.
+struct Probe {
     written_at: Instant,
     /// The bytes of an incomplete [`PROBE_PING`] that have been written.
     ping_bytes: usize,
     /// The rest of [`PING_REPLY_BYTES_MAX`].
-    ping_reply_bytes: usize,
+    reply_bytes: usize,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> ClientStream<S> {
-    pub(crate) fn new(stream: S, reading: PollSemaphore) -> Self {
+    pub(crate) fn new(stream: S, account: &Account) -> Self {
         Self(Arc::new(Mutex::new(State {
             stream,
             frames: Frames::default(),
+            window: Window::new(account.backpressure().limits.window_bytes),
+            held: account.hold_bytes(0),
             is_write_blocked: false,
             writes: 0,
             sent_ahead: 0,
             outbox: Outbox::default(),
             collects: false,
-            reading,
+            is_reading: true,
             is_paused: false,
             is_within_frame: false,
-            written_at: Instant::now(),
-            ping_bytes: 0,
-            ping_reply_bytes: 0,
+            probe: Probe { written_at: Instant::now(), ping_bytes: 0, reply_bytes: 0 },
         })))
     }
 
@@ -162,10 +180,10 @@ impl<S: AsyncWrite + Unpin> Sender<S> {
         let mut state = self.0.lock();
         let is_writing = state.is_write_blocked || state.is_within_frame;
         let may_ping = state.frames.unanswered_pings < UNANSWERED_PINGS_MAX;
-        if is_writing || !may_ping || state.written_at.elapsed() < silence {
+        if is_writing || !may_ping || state.probe.written_at.elapsed() < silence {
             return Ok(());
         }
-        let end = state.ping_bytes + 1;
+        let end = state.probe.ping_bytes + 1;
         state.write_ping_up_to(end);
         match state.flush(cx) {
             Poll::Ready(flushed) => flushed,
@@ -183,14 +201,16 @@ impl<S: AsyncWrite + Unpin> Sender<S> {
         poll_fn(|cx| {
             let end = connection.as_mut().poll(cx);
             let mut state = self.0.lock();
-            // If the socket is full, it wakes this task later.
-            if state.collects
-                && let Poll::Ready(Err(error)) = state.flush(cx)
-                && end.is_pending()
-            {
-                return Poll::Ready(Err(error));
+            if !state.collects {
+                return end.map(Ok);
             }
-            end.map(Ok)
+            // If the socket is full, it wakes this task later.
+            let flushed = state.flush(cx);
+            state.end_poll(cx);
+            match flushed {
+                Poll::Ready(Err(error)) if end.is_pending() => Poll::Ready(Err(error)),
+                _ => end.map(Ok),
+            }
         })
         .await
     }
@@ -263,7 +283,7 @@ impl<S: AsyncWrite + Unpin> State<S> {
         let written = self.outbox.write(&mut self.stream, cx, data);
         if written.is_ready() {
             self.writes += 1;
-            self.written_at = Instant::now();
+            self.probe.written_at = Instant::now();
         }
         let was_blocked = std::mem::replace(&mut self.is_write_blocked, written.is_pending());
         if was_blocked && written.is_ready() {
@@ -280,24 +300,113 @@ impl<S: AsyncWrite + Unpin> State<S> {
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
+    /// Writes bytes of h2, except for its updates of the connection's window.
+    fn write_frames(
+        &mut self,
+        cx: &mut Context<'_>,
+        data: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let first = data.first().map_or(&[][..], |first| &**first);
+        let prefix;
+        let data = match self.window.screen(first) {
+            Outgoing::Withheld(len) => return Poll::Ready(Ok(len)),
+            Outgoing::Prefix(len) => {
+                prefix = [IoSlice::new(&first[..len])];
+                &prefix[..]
+            }
+            Outgoing::All => data,
+        };
+        self.finish_ping();
+        // A blocked write must reach the socket again, or the connection would count as blocked for ever.
+        let held = (!self.is_write_blocked).then(|| self.outbox.hold(data)).flatten();
+        let mut written = held.map_or_else(|| self.write(cx, data), |len| Poll::Ready(Ok(len)));
+        if written.is_pending()
+            && self.is_reading
+            && let Some(len) = self.outbox.hold_excess(data)
+        {
+            written = Poll::Ready(Ok(len));
+        }
+        if let Poll::Ready(Ok(len)) = written {
+            self.window.sent(data, len);
+        }
+        written
+    }
+
+    /// Writes the member's own frames. Call this only between two frames of h2.
+    fn write_own_frames(&mut self, cx: &Context<'_>) {
+        if self.outbox.is_full() {
+            return;
+        }
+        let mut frames = std::mem::take(&mut self.frames.owed_replies);
+        // Updates would pile up before a full socket. The next successful write wakes the task.
+        if self.window.is_low() && !self.is_write_blocked {
+            let request_bytes = self.held.account().backpressure().poll_request_bytes(cx);
+            frames.extend(self.window.update(request_bytes).unwrap_or_default());
+        }
+        if !frames.is_empty() {
+            self.finish_ping();
+            self.outbox.append(&frames);
+        }
+    }
+
+    /// Notes the end of a poll of HTTP/2, in which h2 has written all that it could.
+    fn end_poll(&mut self, cx: &Context<'_>) {
+        self.is_reading = true;
+        if self.window.note_backlog(self.is_within_frame) {
+            // The backlog has ended, and may have been the reason to refuse a read.
+            cx.waker().wake_by_ref();
+        }
+        let stream_bytes = self.window.unanswered_streams() * ENDED_STREAM_BYTES;
+        self.held.set_bytes(stream_bytes + self.outbox.excess_bytes());
+        self.held.account().note_paused(self.is_paused);
+    }
+
     /// Writes the rest of a probe, so that another frame may follow.
     fn finish_ping(&mut self) {
-        if self.ping_bytes > 0 {
+        if self.probe.ping_bytes > 0 {
             self.write_ping_up_to(PROBE_PING.len());
         }
     }
 
     fn write_ping_up_to(&mut self, end: usize) {
-        self.outbox.append(&PROBE_PING[self.ping_bytes..end]);
-        self.ping_bytes = end % PROBE_PING.len();
-        if self.ping_bytes == 0 {
+        self.outbox.append(&PROBE_PING[self.probe.ping_bytes..end]);
+        self.probe.ping_bytes = end % PROBE_PING.len();
+        if self.probe.ping_bytes == 0 {
             self.frames.unanswered_pings += 1;
-            self.ping_reply_bytes = PING_REPLY_BYTES_MAX;
+            self.probe.reply_bytes = PING_REPLY_BYTES_MAX;
         }
     }
 }
 
 impl<S: AsyncRead + Unpin> State<S> {
+    /// Reads as much as `backpressure` allows.
+    fn read_allowed(
+        &mut self,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let account = self.held.account();
+        let backpressure = account.backpressure();
+        let is_budget_short = || account.is_budget_short();
+        let is_unbounded = !self.collects
+            || self.window.is_exceeded()
+            || backpressure.is_inflated()
+            || backpressure.has_too_many_calls(self.window.unanswered_streams(), is_budget_short);
+        let is_full = self.is_write_blocked || self.window.has_backlog();
+        let awaits_ping_reply = self.frames.unanswered_pings > 0 && self.probe.reply_bytes > 0;
+        if is_unbounded && is_full && !awaits_ping_reply {
+            // The next successful write wakes the task.
+            return Poll::Pending;
+        }
+        // Only HTTP/2 can have more than one write at a time.
+        if self.collects && backpressure.writes_wait() && (is_unbounded || is_budget_short()) {
+            // Writes need nothing more from the client, so they end, and that wakes the task.
+            backpressure.poll_request_bytes(cx);
+            return self.read_control(cx, buf);
+        }
+        self.read(cx, buf)
+    }
+
     fn read(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { stream, frames, .. } = self;
         while !frames.is_ready() {
@@ -351,17 +460,15 @@ impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
     ) -> Poll<io::Result<()>> {
         let mut state = self.0.lock();
         state.is_paused = false;
-        let awaits_ping_reply = state.frames.unanswered_pings > 0 && state.ping_reply_bytes > 0;
-        if state.is_write_blocked && !awaits_ping_reply {
-            // The next successful write wakes the task.
-            return Poll::Pending;
-        }
-        state.frames.answers_pings = state.is_write_blocked;
-        // Proposals need nothing more from the client, so they end. Only HTTP/2 can have more than one at a time.
-        let proposals_wait = state.collects && state.reading.poll_acquire(cx).is_pending();
+        state.frames.answers_pings = state.collects && state.is_write_blocked;
         let before = buf.filled().len();
-        let read = if proposals_wait { state.read_control(cx, buf) } else { state.read(cx, buf) };
-        state.ping_reply_bytes = state.ping_reply_bytes.saturating_sub(buf.filled().len() - before);
+        let read = state.read_allowed(cx, buf);
+        let bytes = &buf.filled()[before..];
+        state.probe.reply_bytes = state.probe.reply_bytes.saturating_sub(bytes.len());
+        state.is_reading = read.is_ready();
+        if state.collects {
+            state.window.received(bytes);
+        }
         read
     }
 }
@@ -379,12 +486,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         let mut state = self.0.lock();
         // h2 flushes after each frame.
         state.is_within_frame = false;
-        if !state.frames.owed_replies.is_empty() {
-            state.finish_ping();
-            let replies = std::mem::take(&mut state.frames.owed_replies);
-            state.outbox.append(&replies);
+        if !state.collects {
+            return state.flush(cx);
         }
-        if state.collects { Poll::Ready(Ok(())) } else { state.flush(cx) }
+        state.write_own_frames(cx);
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -405,13 +511,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
             return Poll::Ready(Ok(skipped));
         }
         state.is_within_frame = true;
-        state.finish_ping();
-        // A blocked write must reach the socket again, or reading would never resume.
-        let may_hold = state.collects && !state.is_write_blocked;
-        match may_hold.then(|| state.outbox.hold(data)).flatten() {
-            Some(len) => Poll::Ready(Ok(len)),
-            None => state.write(cx, data),
-        }
+        if state.collects { state.write_frames(cx, data) } else { state.write(cx, data) }
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -426,12 +526,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
     use super::*;
-    use crate::member::net::ClientMemory;
     use crate::member::net::outbox::PONG_HEAD;
-
-    fn reading() -> PollSemaphore {
-        ClientMemory::new(0).open("").0.account().reading()
-    }
 
     /// h2 sends each value in Huffman code.
     #[tokio::test]
@@ -443,7 +538,7 @@ mod tests {
             tokio::spawn(connection);
             let request = http::Request::get(format!("http://{authority}/")).body(()).unwrap();
             let _reply = requests.send_request(request, true).unwrap();
-            let mut server = ClientStream::new(server, reading());
+            let mut server = ClientStream::new(server, &Account::default());
             assert_eq!(server.is_http2().await, Some(true));
             let mut server = h2::server::handshake(server).await.unwrap();
             let (request, _) = server.accept().await.unwrap().unwrap();
@@ -452,9 +547,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_wait_while_client_does_not_read() {
+    async fn requests_of_http1_wait_while_client_does_not_read() {
         let (mut client, server) = tokio::io::duplex(10);
-        let mut server = ClientStream::new(server, reading());
+        let mut server = ClientStream::new(server, &Account::default());
         client.write_all(b"GET /").await.unwrap();
         assert_eq!(server.read_u8().await.unwrap(), b'G');
         let mut cx = Context::from_waker(Waker::noop());
@@ -472,7 +567,7 @@ mod tests {
     async fn read_ahead_does_not_fragment_an_upload() {
         let (mut client, server) = tokio::io::duplex(10_000);
         client.write_all(&[b'x'; 10_000]).await.unwrap();
-        let mut server = ClientStream::new(server, reading());
+        let mut server = ClientStream::new(server, &Account::default());
         let mut cx = Context::from_waker(Waker::noop());
         assert!(server.sender().poll_half_close(&mut cx).is_pending());
         assert_eq!(server.read(&mut [0; 10_000]).await.unwrap(), 10_000);
@@ -484,7 +579,7 @@ mod tests {
     ) -> (DuplexStream, ClientStream<DuplexStream>, Sender<DuplexStream>) {
         let (mut client, server) = tokio::io::duplex(socket_bytes);
         client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
-        let mut server = ClientStream::new(server, reading());
+        let mut server = ClientStream::new(server, &Account::default());
         assert_eq!(server.is_http2().await, Some(true));
         let sender = server.sender();
         (client, server, sender)

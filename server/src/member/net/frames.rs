@@ -18,7 +18,7 @@ pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
 const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
-const END_STREAM: u8 = 0x01;
+pub(super) const END_STREAM: u8 = 0x01;
 const ACK: u8 = 0x01;
 pub(super) const PADDED: u8 = 0x08;
 pub(super) const PRIORITY: u8 = 0x20;
@@ -166,7 +166,8 @@ impl Frames {
                 self.received.advance(FRAME_HEAD_BYTES);
                 continue;
             }
-            if kind == PING && frame_bytes == PROBE_REPLY.len() && self.unanswered_pings > 0 {
+            let may_intercept = self.unanswered_pings > 0 || self.answers_pings;
+            if kind == PING && frame_bytes == PROBE_REPLY.len() && may_intercept {
                 if self.ready_bytes > 0 || self.received.len() < frame_bytes {
                     return;
                 }
@@ -339,8 +340,7 @@ mod tests {
         let data = frame(DATA, 0, b"put");
         let sent = [PREFACE, &data, b"\0\0\x08\x06\0\0\0\0\x0012345678", &data].concat();
         for piece_len in 1..sent.len() {
-            let mut frames =
-                Frames { unanswered_pings: 1, answers_pings: true, ..Frames::default() };
+            let mut frames = Frames { answers_pings: true, ..Frames::default() };
             assert_eq!(
                 read_through(&mut frames, &sent, piece_len),
                 [PREFACE, &data, &data].concat()

@@ -7,12 +7,14 @@
 //! - `client_memory` and `call_memory` count the memory that callers take, and `budget` bounds it, by default within the free
 //!   memory. `turn` lets responses wait for it, and `outflow` passes them on as their sockets have room.
 //! - `intake` adds the memory of hyper, which `meter` estimates. `socket_memory` adds the kernel's buffers.
-//! - `client_stream` lets requests wait whose client does not read. `presence` finds out whether a client still waits.
+//! - `client_stream` slows a client by the rule of `backpressure`, mostly through the `window` of HTTP/2.
+//! - `presence` finds out whether a client still waits.
 //! - `frames` and `authority` repair what h2 would refuse. `outbox` merges small writes.
 //! - `seldom` keeps the timers of a connection off the path of each message, and `prefix_first` spares it a copy.
 
 mod acceptor;
 mod authority;
+mod backpressure;
 mod budget;
 mod call_memory;
 mod client_memory;
@@ -32,8 +34,10 @@ mod socket_memory;
 mod threads;
 mod tls;
 mod turn;
+mod window;
 
 pub(crate) use acceptor::{Acceptor, Decrypted, caller_ip};
+pub(crate) use backpressure::WriteTurn;
 pub(crate) use budget::SMALL_BYTES_MAX;
 pub(crate) use call_memory::CallMemory;
 pub use client_memory::{Account, ClientMemory, OpenAccount};
@@ -58,3 +62,4 @@ pub(crate) use tls::{DialedWith, Tls, TlsPorts};
 pub(crate) use turn::{
     Turn, fit_read_turn, try_read_turn, wait_for_read_turn, wait_for_unmeasured_read_turn,
 };
+pub(crate) use window::CONNECTION_WINDOW_BYTES;

@@ -17,6 +17,8 @@ use tokio::time::{Instant, Sleep};
 
 /// The most bytes that wait. With the skew, they fill a buffer of 64 KiB.
 const UNSENT_BYTES_MAX: usize = (64 << 10) - COPY_SKEW_BYTES;
+/// The most bytes that [`Outbox::hold_excess`] keeps beyond that limit.
+const EXCESS_BYTES_MAX: usize = 256 << 10;
 /// Only a larger buffer has the skew.
 const SKEWED_BYTES_MIN: usize = 8 << 10;
 /// The bytes begin so far into their buffer.
@@ -63,6 +65,26 @@ impl Outbox {
         }
         data.iter().for_each(|part| self.unsent.extend_from_slice(part));
         Some(len)
+    }
+
+    /// As [`Outbox::hold`], with a higher limit, for bytes that the socket has refused.
+    pub(super) fn hold_excess(&mut self, data: &[IoSlice<'_>]) -> Option<usize> {
+        let len = data.iter().map(|part| part.len()).sum::<usize>();
+        if self.excess_bytes() + len > EXCESS_BYTES_MAX {
+            return None;
+        }
+        data.iter().for_each(|part| self.append(part));
+        Some(len)
+    }
+
+    /// Returns whether even the higher limit is reached.
+    pub(super) fn is_full(&self) -> bool {
+        self.excess_bytes() >= EXCESS_BYTES_MAX
+    }
+
+    /// Returns the waiting bytes beyond the usual limit.
+    pub(super) fn excess_bytes(&self) -> usize {
+        self.unsent.len().saturating_sub(UNSENT_BYTES_MAX)
     }
 
     /// Adds a few bytes behind the waiting ones, even beyond the limit.

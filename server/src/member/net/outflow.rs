@@ -8,8 +8,7 @@
 //! While the send pool is not tight, nothing waits here. Otherwise hyper and the kernel would buffer about 450 KiB for each slow
 //! client. So a stream then produces its next piece only once its socket has sent the earlier ones.
 //!
-//! The wait is here and not at the socket, because a connection whose writes block is not read either, and would miss
-//! the renewals of its leases.
+//! The wait is here and not at the socket, because a full socket also holds up the replies to the renewals of leases.
 
 use std::task::{Context, Poll, ready};
 
@@ -35,7 +34,12 @@ pub(crate) enum Flow {
     Download,
 }
 
+/// A shorter request counts only as a part of its call.
+const LONG_REQUEST_BYTES_MIN: usize = 4 << 10;
+
 pub(crate) struct Outflow {
+    /// The request of a unary call, which takes up the connection's window until the response has left.
+    request_bytes: usize,
     memory: CallMemory,
     account: Account,
     flow: Flow,
@@ -55,8 +59,25 @@ impl Outflow {
     /// Returns the outflow of the call that has this `memory`.
     pub(crate) fn new(memory: CallMemory, flow: Flow, may_split: bool) -> Self {
         let account = memory.account();
+        let request_bytes = match memory.kept_bytes() {
+            bytes @ LONG_REQUEST_BYTES_MIN.. if flow == Flow::Unary => {
+                account.backpressure().begin_reply(bytes);
+                bytes
+            }
+            _ => 0,
+        };
         let rest = Bytes::new();
-        Self { memory, account, flow, may_split, rest, pool: None, has_sent: false, wait: None }
+        Self {
+            request_bytes,
+            memory,
+            account,
+            flow,
+            may_split,
+            rest,
+            pool: None,
+            has_sent: false,
+            wait: None,
+        }
     }
 
     /// Returns the bytes of the current piece that [`Outflow::poll_slice`] has not returned.
@@ -141,6 +162,14 @@ impl Outflow {
         };
         self.has_sent = true;
         self.account.hold_slice(slice, self.is_unary(), turn)
+    }
+}
+
+impl Drop for Outflow {
+    fn drop(&mut self) {
+        if self.request_bytes > 0 {
+            self.account.backpressure().end_reply(self.request_bytes);
+        }
     }
 }
 

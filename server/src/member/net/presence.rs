@@ -27,8 +27,9 @@
 //!
 //! # The member does not read the connection
 //!
-//! An HTTP/2 connection with 8 MiB of waiting proposals is *paused*, and without a leader it stays so for seconds. The
-//! member then has three ways to learn that the client has given up. None of them reads a further request.
+//! As a last resort, `backpressure` *pauses* an HTTP/2 connection while its writes wait, for example if its client ignores
+//! its window. Without a leader it stays so for seconds. The member then has three ways to learn that the client has
+//! given up. None of them reads a further request.
 //!
 //! 1. `client_stream` still passes on the frames before the next request, which include cancellations.
 //! 2. The kernel reports a FIN or a reset although unread bytes precede it. [`HangUpWatch`] looks for that report.
@@ -278,7 +279,7 @@ mod tests {
         let account = Account::default();
         let intake = Intake::new(&account, false);
         let server = intake.meter(Either::Left(Either::Right(server)));
-        let mut stream = ClientStream::new(server, account.reading());
+        let mut stream = ClientStream::new(server, &account);
         let sender = stream.sender();
         let read_bytes = Cell::new(0);
         let connection = async {

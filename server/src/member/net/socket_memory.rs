@@ -3,7 +3,7 @@
 //! Cgroup v2 charges those buffers to the member's container, so they can get the member killed. They fill in two ways:
 //!
 //! - The client does not read. The send queue then keeps the unsent bytes, which `listener` limits to 256 KiB.
-//! - The member does not read, because the client's proposals wait for the log. The receive queue then grows to the size
+//! - The member does not read, because `backpressure` has paused the connection. The receive queue then grows to the size
 //!   that the kernel has tuned it to, which can be many MiB.
 //!
 //! Small fixed buffers would bound both queues, but also the throughput of a client on a far link. So the kernel keeps

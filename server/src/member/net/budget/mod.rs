@@ -41,7 +41,7 @@ mod turns;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use tokio::sync::oneshot;
 
@@ -100,8 +100,8 @@ pub(super) struct Flags {
     pub(super) has_backlog: AtomicBool,
     /// The time since the last tick for which `has_backlog` may have been outdated, because the client had emptied the socket.
     pub(super) outdated_ms: AtomicU64,
-    /// The proposals that wait for earlier ones of this connection. Meanwhile the member does not read the connection.
-    pub(super) waiting_proposals: AtomicUsize,
+    /// The member leaves the connection unread, because its writes wait.
+    pub(super) is_paused: AtomicBool,
 }
 
 /// Memory on one account, except for turns.
@@ -160,7 +160,7 @@ impl Connection {
 
     /// Returns whether the member does not read the connection, and so cannot see the client open its HTTP/2 windows.
     fn is_paused(&self) -> bool {
-        self.flags.waiting_proposals.load(Relaxed) > 0
+        self.flags.is_paused.load(Relaxed)
     }
 }
 
@@ -191,6 +191,11 @@ impl Budget {
     /// Returns the bytes below which the budget never shrinks.
     pub(super) fn assured_bytes(&self) -> usize {
         self.elastic.as_ref().map_or(self.bytes_max, |elastic| elastic.limit_bytes / 4)
+    }
+
+    /// Returns whether the memory that cannot wait takes more than half of the budget.
+    pub(super) fn is_half_taken(&self) -> bool {
+        self.bytes > self.bytes_max / 2
     }
 
     pub(super) fn pressure(&self) -> Arc<Pressure> {

@@ -70,8 +70,8 @@ fn closed_window_does_not_count_while_the_member_does_not_read() {
     let flags = Arc::new(Flags::default());
     let id = budget.open(Arc::clone(&flags), oneshot::channel().0);
     budget.change(id, Amount::default(), Amount { pieces: 1, ..Amount::default() });
-    for (waiting_proposals, has_stopped) in [(1, false), (0, true)] {
-        flags.waiting_proposals.store(waiting_proposals, Relaxed);
+    for (is_paused, has_stopped) in [(true, false), (false, true)] {
+        flags.is_paused.store(is_paused, Relaxed);
         stop(&mut budget, &[]);
         assert_eq!(budget.connections[&id].pace.has_stopped(), has_stopped);
     }

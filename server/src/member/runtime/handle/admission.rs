@@ -13,7 +13,7 @@
 //! | request | waits in | for | at most |
 //! |---|---|---|---|
 //! | any | `net::scheduler` | its connection's share of a client thread | a turn of each other connection |
-//! | any | its socket (`net::client_stream`) | its client to read, or the earlier writes of its connection | until those writes end |
+//! | any | its client, or its socket (`net::backpressure`) | the earlier writes of its connection, or its client to read | until some of those writes end |
 //! | a write under a quota | `api::quotas` | the quota's rate, or the outcome of writes near its limit | its deadline |
 //! | a write near the memory limit | `index_memory`, without any turn | the writes in flight, or a compaction | 30 s |
 //! | a write | `net::presence` | its connection to read a cancellation that may follow the write | 8 MiB of reading. After a half-close, a round trip |
