@@ -28,7 +28,7 @@ use crate::logic::mvcc::read::{Pin, ReadError};
 use crate::logic::mvcc::{self, CachedRows, Compare, CompareRead, Revision};
 use crate::logic::state_machine::{self, with_author};
 use crate::member::fair::FairSemaphore;
-use crate::member::net::{CallMemory, WriteTurn, confirm_caller};
+use crate::member::net::{CallMemory, OwedEvents, WriteTurn, confirm_caller};
 use crate::member::quota::{Quotas, Reservation};
 use crate::member::runtime::handle::{
     Claim, Committed, Handle, Lane, PROPOSAL_BYTES_MIN, RequestError, Shortage,
@@ -55,6 +55,7 @@ struct Shared {
     refused_calls: Mutex<RefusedCalls>,
     detached: Detached,
     lock_keys: LockKeys,
+    owed_events: Arc<OwedEvents>,
 }
 
 /// Bounds the reads whose memory no account counts.
@@ -134,6 +135,7 @@ impl Context {
                 bytes: Arc::new(Semaphore::new(DETACHED_BYTES_MAX)),
             },
             lock_keys: LockKeys::default(),
+            owed_events: Arc::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -185,6 +187,10 @@ impl Context {
 
     pub(super) fn lock_keys(&self) -> &LockKeys {
         &self.shared.lock_keys
+    }
+
+    pub(super) fn owed_events(&self) -> &Arc<OwedEvents> {
+        &self.shared.owed_events
     }
 
     pub(super) fn scans(&self) -> &FairSemaphore {
@@ -295,6 +301,9 @@ impl Context {
         let proposed = async {
             loop {
                 let turn = caller.account.turn(counted_bytes).await;
+                if !is_reserved {
+                    self.shared.owed_events.let_pass(caller.account.proposal_bytes()).await;
+                }
                 confirm_caller().await;
                 let lane = if is_reserved {
                     Lane::Reserved

@@ -4,6 +4,8 @@
 //! history for watchers that lag, and encode events. So a client that does not read costs its cursors in the
 //! hub and one or two buffers. Large events also wait for their turn, in `watch_turns`.
 //!
+//! While a stream has more events and its client takes them, new writes wait. `net::owed_events` has that rule.
+//!
 //! A watcher that loses its permission is cancelled. If the caller loses its login instead, as after a new password, the
 //! whole stream ends with `UNAVAILABLE`. The clients of etcd give up a cancelled watcher. After such an end, they log in
 //! again and resume each watcher. A new stream with an invalid token gets etcd's cancellation, so no client loops.
@@ -38,7 +40,7 @@ use crate::logic::watch::{
     Pulled, Responses, Scan, StreamId,
 };
 use crate::member::load::Name;
-use crate::member::net::Held;
+use crate::member::net::{Debt, Held};
 use crate::member::runtime::handle::Handle;
 
 /// Steps of work after which other streams get their turn.
@@ -74,10 +76,7 @@ pub(crate) struct WatchStream {
     scan: Option<Scan>,
     /// The present step of `scan`.
     step: Option<Step>,
-    /// The pieces of responses that the client has not taken yet.
-    unsent: VecDeque<Bytes>,
-    /// A large revision, which follows `unsent`. Requests wait for its end.
-    large: Option<Pieces>,
+    backlog: Backlog,
     /// Later requests wait for this one.
     admission: Option<Admission>,
     /// The users by which all watchers were last judged. `None` once the caller has lost its login.
@@ -86,6 +85,17 @@ pub(crate) struct WatchStream {
     watchers: Held,
     /// `None` for a stream of a service, whose events are small and must not wait behind other clients.
     turns: Option<Turns>,
+}
+
+/// The responses that a stream still has to send.
+#[derive(Default)]
+struct Backlog {
+    /// The pieces of responses that the client has not taken yet.
+    unsent: VecDeque<Bytes>,
+    /// A large revision, which follows `unsent`. Requests wait for its end.
+    large: Option<Pieces>,
+    /// The last pull with responses has left events behind, and no scan has begun since.
+    has_more: bool,
 }
 
 /// Times the progress notifications of a stream.
@@ -118,8 +128,7 @@ impl WatchStream {
             },
             scan: None,
             step: None,
-            unsent: VecDeque::new(),
-            large: None,
+            backlog: Backlog::default(),
             turns: None,
         }
     }
@@ -151,18 +160,26 @@ impl WatchStream {
 
     /// Returns the next piece of [`WatchStream::poll_responses`].
     pub(crate) fn poll_piece(&mut self, cx: &mut TaskContext<'_>) -> Poll<Result<Bytes, Status>> {
+        let piece = ready!(self.poll_next_piece(cx))?;
+        if self.backlog.has_more || !self.is_between_responses() {
+            self.caller.account.owe(self.context.owed_events());
+        }
+        Poll::Ready(Ok(piece))
+    }
+
+    fn poll_next_piece(&mut self, cx: &mut TaskContext<'_>) -> Poll<Result<Bytes, Status>> {
         loop {
-            if let Some(mut piece) = self.unsent.pop_front() {
+            if let Some(mut piece) = self.backlog.unsent.pop_front() {
                 // A slow client needs seconds for the largest pull. Its pin must not take that for a stall.
                 if piece.len() > PIECE_BYTES {
-                    self.unsent.push_front(piece.split_off(PIECE_BYTES));
+                    self.backlog.unsent.push_front(piece.split_off(PIECE_BYTES));
                 }
-                if !self.unsent.is_empty() {
+                if !self.backlog.unsent.is_empty() {
                     hub(self.context.handle()).renew_pin(self.id);
                 }
                 return Poll::Ready(Ok(piece));
             }
-            if let Some(large) = &mut self.large
+            if let Some(large) = &mut self.backlog.large
                 && let Some(piece) = ready!(large.as_mut().poll_next(cx))
             {
                 return Poll::Ready(piece);
@@ -170,14 +187,14 @@ impl WatchStream {
             if let Some(turns) = &mut self.turns {
                 turns.end_sending();
             }
-            self.large = None;
+            self.backlog.large = None;
             let mut responses = ready!(self.poll_responses(cx))?;
             let begin = |large| large_revision::begin(&self.context, &self.caller, self.id, large);
-            self.large = responses.take_large().map(begin);
+            self.backlog.large = responses.take_large().map(begin);
             if let Some(turns) = &mut self.turns {
-                turns.begin_sending(&responses, self.large.is_some());
+                turns.begin_sending(&responses, self.backlog.large.is_some());
             }
-            self.unsent = responses.into_pieces();
+            self.backlog.unsent = responses.into_pieces();
         }
     }
 
@@ -188,7 +205,7 @@ impl WatchStream {
     }
 
     pub(crate) fn is_between_responses(&self) -> bool {
-        self.unsent.is_empty() && self.large.is_none()
+        self.backlog.unsent.is_empty() && self.backlog.large.is_none()
     }
 
     /// Returns the next encoded responses.
@@ -216,6 +233,7 @@ impl WatchStream {
             if let Some(bytes) = responses.too_large_bytes {
                 return Poll::Ready(Err(reply_too_large(bytes, MESSAGE_BYTES_MAX)));
             }
+            let has_more = !matches!(pulled, Pulled::Idle);
             match pulled {
                 Pulled::Lagging(scan) => self.scan = Some(scan),
                 Pulled::Closed => return Poll::Ready(Err(Refusal::WATCH_CANCELED.into())),
@@ -229,6 +247,7 @@ impl WatchStream {
                 Pulled::Idle | Pulled::More => {}
             }
             if !responses.is_empty() || responses.large.is_some() {
+                self.backlog.has_more = has_more;
                 self.context.load().count_events(&self.caller, &responses.deliveries);
                 return Poll::Ready(Ok(responses));
             }
@@ -286,6 +305,8 @@ impl WatchStream {
         if let Some(scan) = self.scan.take() {
             let context = self.context.clone();
             let account = self.turns.is_some().then(|| self.caller.account.clone());
+            // A scan that follows no events may find none either, so only the first one holds back writes.
+            let is_owed = std::mem::take(&mut self.backlog.has_more);
             self.step = Some(Box::pin(async move {
                 let handle = context.handle().clone();
                 let may_wait = !handle.view().holds_all_rows();
@@ -293,7 +314,8 @@ impl WatchStream {
                 let steps = if may_wait && context.has_threads() { SCAN_STEPS_MAX } else { 1 };
                 // The rows of a scan, and their previous versions, may each end with a row of any size.
                 let bytes_max = 2 * (scan.bytes_max() + context.limits().request_bytes_max);
-                let _turn = match account.filter(|_| steps > 1) {
+                let account = account.filter(|_| steps > 1);
+                let _turn = match &account {
                     Some(account) => Some(account.scan_turn(bytes_max).await),
                     None => None,
                 };
@@ -302,7 +324,12 @@ impl WatchStream {
                         (0..steps).map(|_| scan.step(hub(&handle), handle.view(), rows));
                     results.find(|result| !matches!(result, Ok(false))).unwrap_or(Ok(false))
                 };
-                context.step(scan, may_wait, step).await
+                let debtor = account.filter(|_| is_owed);
+                let _debt = debtor.as_ref().map(|_| Debt::new(context.owed_events()));
+                let done = context.step(scan, may_wait, step).await;
+                // The connection takes the debt over, so that no write slips in before the first piece.
+                debtor.inspect(|account| account.owe(context.owed_events()));
+                done
             }));
         }
         let Some(step) = &mut self.step else { return Poll::Ready(Ok(None)) };

@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use super::backpressure::{Backpressure, WriteTurn};
 use super::budget::{Activity, Amount, BACKLOG_BYTES, Budget, Flags, Pool, Pressure};
 use super::call_memory::CallMemory;
+use super::owed_events::{Debtor, OwedEvents};
 use super::socket_memory::Backlog;
 use super::turn::{Turn, WaitingResponses};
 use crate::config::process_memory;
@@ -80,6 +81,7 @@ struct Owner {
     address: String,
     flags: Arc<Flags>,
     turns: Turns,
+    debtor: Debtor,
     connection: u64,
     /// The user that the connection has last proved to be.
     user: AtomicU64,
@@ -213,6 +215,7 @@ impl ClientMemory {
             address: address.to_owned(),
             flags,
             turns: Turns::within(self.assured_bytes()),
+            debtor: Debtor::default(),
             connection: NEXT_CONNECTION.fetch_add(1, Relaxed),
             user: AtomicU64::default(),
             sent_bytes: AtomicU64::default(),
@@ -431,6 +434,15 @@ impl Account {
     /// Returns whether the connections should take no more memory than they must.
     pub(super) fn is_budget_short(&self) -> bool {
         self.with_budget(|budget, _| budget.is_half_taken())
+    }
+
+    pub(super) fn debtor(&self) -> &Debtor {
+        &self.owner.debtor
+    }
+
+    /// Holds back new writes for a moment, because a watch stream of this connection has more events to send.
+    pub(crate) fn owe(&self, events: &Arc<OwedEvents>) {
+        self.owner.debtor.owe(events);
     }
 
     /// Waits for the turn of a proposal. The proposal takes up a part of the connection's window until the turn is dropped.

@@ -140,8 +140,11 @@ impl Intake {
     /// Runs the future that reads the [`Metered`] stream.
     pub(crate) async fn serve<T>(&self, connection: impl Future<Output = T>) -> T {
         let mut connection = pin!(connection);
+        let account = self.0.lock().account.clone();
+        let polls = account.debtor().count_polls();
         poll_fn(|cx| {
             let end = connection.as_mut().poll(cx);
+            polls.note(cx);
             let mut state = self.0.lock();
             state.round_bytes = 0;
             state.is_drained = std::mem::take(&mut state.has_round_drained);

@@ -8,7 +8,7 @@
 //!   memory. `turn` lets responses wait for it, and `outflow` passes them on as their sockets have room.
 //! - `intake` adds the memory of hyper, which `meter` estimates. `socket_memory` adds the kernel's buffers.
 //! - `client_stream` slows a client by the rule of `backpressure`, mostly through the `window` of HTTP/2.
-//! - `presence` finds out whether a client still waits.
+//! - `owed_events` lets watch events go before new writes. `presence` finds out whether a client still waits.
 //! - `frames` and `authority` repair what h2 would refuse. `outbox` merges small writes.
 //! - `seldom` keeps the timers of a connection off the path of each message, and `prefix_first` spares it a copy.
 
@@ -26,6 +26,7 @@ mod listener;
 mod meter;
 mod outbox;
 mod outflow;
+mod owed_events;
 mod prefix_first;
 mod presence;
 mod scheduler;
@@ -51,6 +52,7 @@ pub(crate) use listener::Stream;
 pub use listener::{ListenError, Listener};
 pub(crate) use outbox::COPY_SKEW_BYTES;
 pub(crate) use outflow::{Flow, Outflow};
+pub(crate) use owed_events::{Debt, OwedEvents};
 pub(crate) use prefix_first::PrefixFirst;
 pub(crate) use presence::{HangUpWatch, Presence, SocketSender, confirm_caller};
 pub(crate) use quorate_transport::Connector;

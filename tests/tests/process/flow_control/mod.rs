@@ -159,6 +159,33 @@ fn watch_and_get_pass_the_waiting_writes_of_their_connection() -> Outcome {
     client.until("all events", |client| client.received(events) > (EVENTS + 300) * VALUE_BYTES)
 }
 
+/// The watcher asks for previous values, so it gets twice the bytes that the writers send.
+#[test]
+fn watcher_keeps_pace_with_writers_on_other_connections() -> Outcome {
+    const VALUE_BYTES: usize = 15_000;
+    const WRITERS: usize = 4;
+    const OPEN_PUTS: usize = 64;
+    const PUTS: usize = 600;
+    let member = Member::start(LARGE_BUDGET)?;
+    Client::open(&member.server.url())?.put("k", vec![7; VALUE_BYTES])?;
+    let mut clients = (0..=WRITERS).map(|_| member.connect()).collect::<Result<Vec<_>>>()?;
+    let events = watch(&mut clients[WRITERS], true)?;
+    let mut begun = [0; WRITERS];
+    run_until(&mut clients, "all puts", |clients| {
+        for (writer, begun) in clients.iter_mut().zip(&mut begun) {
+            while *begun < PUTS.min(writer.ended + OPEN_PUTS) {
+                writer.put("k", VALUE_BYTES);
+                *begun += 1;
+            }
+        }
+        clients[..WRITERS].iter().all(|writer| writer.succeeded == PUTS)
+    })?;
+    let arrived = clients[WRITERS].received(events) / (2 * VALUE_BYTES);
+    println!("{arrived} of {} events have arrived", WRITERS * PUTS);
+    ensure!(arrived >= WRITERS * (PUTS - 3 * OPEN_PUTS), "only {arrived} events have arrived");
+    Ok(())
+}
+
 #[test]
 fn window_is_closed_only_while_writes_wait() -> Outcome {
     let member = Member::start(SMALL_BUDGET)?;
