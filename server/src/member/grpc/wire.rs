@@ -14,6 +14,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -22,6 +23,8 @@ use http::header::{CONTENT_TYPE, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::{Body, Frame};
 use http_body_util::StreamBody;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::PollSemaphore;
 use tonic::Status;
 
 use super::body::{Framing, ReplyBody};
@@ -34,6 +37,9 @@ const ERROR_BYTES_MAX: usize = 4 << 10;
 const CONTENT_TYPE_BYTES_MAX: usize = 64;
 /// The memory of a frame that waits in h2, without its payload.
 const QUEUED_FRAME_BYTES: usize = 384;
+/// The most frames of a stream that wait in h2, beside the last frame of each piece. h2 only limits their payload. A slow
+/// client with tiny events would therefore take over half a megabyte for each stream, and the budget would close it.
+const QUEUED_FRAMES_MAX: usize = 64;
 /// The names with which gRPC libraries begin a word of `user-agent`. The libraries for Python, C++, Ruby and PHP are built on
 /// `grpc-c`. Our own tools and the operator use tonic.
 const LIBRARIES: [&str; 6] =
@@ -44,9 +50,10 @@ const LIBRARIES: [&str; 6] =
 pub(super) enum ClientKind {
     /// A gRPC library, or our JSON gateway. It finds the messages in frames of any size, so messages may share a frame.
     ///
-    /// Shared frames cost less CPU time for each event. tonic even needs them: h2 takes many small unread frames for an
-    /// attack, so it would end the connection of a watcher that pauses. The headers of a stream leave at once, because an
-    /// application may wait for them before it sends its first request.
+    /// Shared frames cost less CPU time for each event. They also protect tonic: h2 takes many small unread frames for an
+    /// attack, so with a frame for each message, one burst would end the connection of an application that pauses. The
+    /// headers of a stream leave at once, because a tonic application cannot continue without them, for example to send its
+    /// first request.
     Library,
     /// Any other client gets etcd's frames. eetcd sends no `user-agent`, so the exceptions cannot be listed instead.
     Unknown,
@@ -154,10 +161,7 @@ pub(super) async fn in_etcd_frames(reply: Response<ReplyBody>) -> Response<Reply
     };
     let first = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await;
     let body = match first.map(|frame| frame.map(Frame::into_data)) {
-        Some(Ok(Ok(unsent))) => {
-            let frames = MessageFrames { body, unsent, framing: Framing::default(), account };
-            tonic::body::Body::new(frames)
-        }
+        Some(Ok(Ok(unsent))) => tonic::body::Body::new(MessageFrames::new(unsent, body, account)),
         Some(Ok(Err(trailers))) => {
             head.headers.extend(trailers.into_trailers().unwrap_or_default());
             tonic::body::Body::empty()
@@ -175,12 +179,15 @@ struct MessageFrames {
     unsent: Bytes,
     framing: Framing,
     account: Account,
+    /// Has a permit for each further [`QueuedFrame`]. `None` until a piece has several messages.
+    queue: Option<PollSemaphore>,
 }
 
 /// A frame that is on the client's account until h2 has sent it.
 struct QueuedFrame {
     payload: Bytes,
     _memory: Held,
+    _place: OwnedSemaphorePermit,
 }
 
 impl AsRef<[u8]> for QueuedFrame {
@@ -190,17 +197,27 @@ impl AsRef<[u8]> for QueuedFrame {
 }
 
 impl MessageFrames {
-    fn next_payload(&mut self) -> Bytes {
-        let len = self.framing.take_within_message(&self.unsent);
+    fn new(unsent: Bytes, body: ReplyBody, account: Account) -> Self {
+        Self { body, unsent, framing: Framing::default(), account, queue: None }
+    }
+
+    fn poll_payload(&mut self, cx: &mut Context<'_>) -> Poll<Bytes> {
+        let mut advanced = self.framing;
+        let len = advanced.take_within_message(&self.unsent);
         if len == self.unsent.len() {
-            return std::mem::take(&mut self.unsent);
+            self.framing = advanced;
+            return Poll::Ready(std::mem::take(&mut self.unsent));
         }
+        let new_queue = || PollSemaphore::new(Arc::new(Semaphore::new(QUEUED_FRAMES_MAX)));
+        let place = ready!(self.queue.get_or_insert_with(new_queue).poll_acquire(cx));
+        self.framing = advanced;
         // The account counts only one frame for the whole piece. In h2, each frame takes several times the memory of a tiny
         // event, so a client that does not read would otherwise hold memory that no budget sees.
-        Bytes::from_owner(QueuedFrame {
+        Poll::Ready(Bytes::from_owner(QueuedFrame {
             payload: self.unsent.split_to(len),
             _memory: self.account.hold_bytes(QUEUED_FRAME_BYTES),
-        })
+            _place: place.expect("nobody closes the queue"),
+        }))
     }
 }
 
@@ -221,7 +238,7 @@ impl Body for MessageFrames {
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
         }
-        Poll::Ready(Some(Ok(Frame::data(self.next_payload()))))
+        self.poll_payload(cx).map(|payload| Some(Ok(Frame::data(payload))))
     }
 }
 
@@ -323,12 +340,8 @@ mod tests {
     async fn each_message_begins_a_frame_whatever_the_pieces() {
         let all = messages().concat();
         for piece_len in 1..=all.len() {
-            let mut frames = MessageFrames {
-                body: ReplyBody::unrecorded(in_pieces(&all, piece_len)),
-                unsent: Bytes::new(),
-                framing: Framing::default(),
-                account: Account::default(),
-            };
+            let body = ReplyBody::unrecorded(in_pieces(&all, piece_len));
+            let mut frames = MessageFrames::new(Bytes::new(), body, Account::default());
             for message in messages() {
                 let mut received = Vec::new();
                 while received.len() < message.len() {
@@ -337,6 +350,23 @@ mod tests {
                 assert_eq!(received, message, "pieces of {piece_len}");
             }
         }
+    }
+
+    #[test]
+    fn tiny_messages_wait_while_many_frames_are_unsent() {
+        let message = &messages()[0];
+        let body = ReplyBody::unrecorded(tonic::body::Body::empty());
+        let mut frames = MessageFrames::new(message.repeat(1000).into(), body, Account::default());
+        let mut cx = Context::from_waker(std::task::Waker::noop());
+        let mut next = || match Pin::new(&mut frames).poll_frame(&mut cx) {
+            Poll::Ready(frame) => frame.map(|frame| frame.unwrap().into_data().unwrap()),
+            Poll::Pending => None,
+        };
+        let unsent: Vec<Bytes> = std::iter::from_fn(&mut next).collect();
+        assert_eq!(unsent.len(), QUEUED_FRAMES_MAX);
+        drop(unsent);
+        let sent = std::iter::from_fn(next).filter(|payload| payload == message);
+        assert_eq!(sent.count(), 1000 - QUEUED_FRAMES_MAX);
     }
 
     #[tokio::test]
