@@ -37,6 +37,12 @@ const REPLY_BYTES_MAX: usize = 4 << 20;
 
 /// The metrics of a member take about 200 kB.
 const METRICS_BYTES_MAX: usize = 16 << 20;
+/// The HTTP/2 window of a connection. Each of its few streams is still limited by its own window, of at most 2 MiB.
+///
+/// A tool may leave its watch unread for a while, as the archiver does during an upload. Events that arrive one by one
+/// then wait in a frame each. h2 adds up by how much each unread frame is shorter than 256 bytes, and ends the connection
+/// once the sum exceeds half of this window. A stream's window full of responses of 30 bytes makes a sum of 16 MB.
+const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 
 /// A channel that adds the token to each request.
 pub(crate) type Service = InterceptedService<Channel, Credentials>;
@@ -91,7 +97,9 @@ impl Connection {
         credentials: &Credentials,
         tune: impl FnOnce(Connector) -> Connector,
     ) -> Result<Self, ConnectError> {
-        let connector = tune(credentials.connector(endpoint).map_err(ConnectError::Invalid)?);
+        let connector = credentials.connector(endpoint).map_err(ConnectError::Invalid)?;
+        let connector = tune(connector)
+            .with(|options| options.initial_connection_window_size(CONNECTION_WINDOW_BYTES));
         let channel = connector.connect().await.map_err(|reason| {
             match connector.failed_by_own_certificate() {
                 true => ConnectError::Invalid(reason),

@@ -225,9 +225,8 @@ async fn stalled(has_progress: &Cell<bool>) {
 
 fn tune(connector: Connector) -> Connector {
     connector.with(|options| {
-        // An unread watch leaves space for the checks.
-        let options =
-            options.initial_stream_window_size(1 << 20).initial_connection_window_size(4 << 20);
+        // An unread watch leaves space for the checks, in the much larger window of the connection.
+        let options = options.initial_stream_window_size(1 << 20);
         options.http2_keep_alive_interval(CALL_TIMEOUT).keep_alive_timeout(2 * CALL_TIMEOUT)
     })
 }
