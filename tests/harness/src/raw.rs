@@ -95,9 +95,11 @@ impl RawClient {
     pub fn call(&mut self, path: &str, request: &impl Message) -> Result<u32> {
         let stream = self.next_stream;
         self.next_stream += 2;
-        // POST, http, the path, an authority and the content type, in HPACK.
+        // POST, http, the path, an authority, the content type and the user agent, in HPACK.
         let start = [0x83, 0x86, 0x04, u8::try_from(path.len())?];
-        let fields = [&start, path.as_bytes(), b"\x01\x01x\x0f\x10\x10application/grpc"].concat();
+        // A member chooses its frames by the user agent, and these clients stand for gRPC libraries.
+        let rest = b"\x01\x01x\x0f\x10\x10application/grpc\x0f\x2b\x09grpc-go/1";
+        let fields = [&start, path.as_bytes(), rest].concat();
         self.send(HEADERS, END_HEADERS, stream, &fields)?;
         let len = u32::try_from(request.encoded_len())?.to_be_bytes();
         let flags = if path.ends_with("/Watch") { 0 } else { END_STREAM };

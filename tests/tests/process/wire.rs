@@ -108,7 +108,9 @@ fn eetcd_recognizes_an_error_by_its_raw_text() -> Outcome {
     })
 }
 
-/// If each event had a frame of its own, h2 would end the connection after about 13,000 unread ones.
+/// If each message had a frame of its own, h2 would end the connection after about 13,000 unread ones. Each put makes 500.
+///
+/// An event that leaves alone still has a frame of its own, as in etcd. Only a wider window of the client helps against that.
 #[test]
 fn paused_watcher_of_tonic_gets_100_000_tiny_events() -> Outcome {
     const WATCHERS: usize = 500;

@@ -5,7 +5,7 @@
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use quorate_harness::process::Server;
+use quorate_harness::process::{Kind, Server};
 use quorate_harness::tapped::{
     DATA, END_STREAM, Frame, GOAWAY, HEADERS, RST_STREAM, Tapped, messages_by_frame,
 };
@@ -35,7 +35,8 @@ const BEGIN_OF_3_MB: &[u8] = b"\0\0\x30\0\0\x0a";
 /// The stream of the first call on a connection.
 const STREAM: u32 = 1;
 const CANCELLED: &str = "RST_STREAM 8";
-/// At a deadline, etcd sends the status or resets the stream, whichever happens first. The test waits for the status.
+/// At a deadline, etcd sends the status or resets the stream, whichever happens first. We always send the status, so the test
+/// repeats such a call at etcd until the status wins.
 const ATTEMPTS_MAX: usize = 100;
 
 const DIFFERENCES: &[Difference] = &[
@@ -88,23 +89,43 @@ const DIFFERENCES: &[Difference] = &[
         ours: &["grpc-status: 13", "grpc-message: Missing request message."],
     },
     Difference {
-        reason: "A gRPC library finds the messages in any frames. Shared frames cost less, and h2 limits small ones.",
-        cases: &["watchers of tonic", "watchers of Go"],
-        etcd: &["DATA with one message"],
-        ours: &["DATA with several messages"],
-    },
-    Difference {
-        reason: "The application of a gRPC library may wait for the headers before it sends its first request.",
-        cases: &["silent watch of tonic"],
-        etcd: &[],
-        ours: &["HEADERS", ":status: 200", "content-type: application/grpc"],
-    },
-    Difference {
         reason: "The text is only for debugging, and hyper cannot set it.",
         cases: &["stop"],
         etcd: &["text: graceful_stop"],
         ours: &[],
     },
+];
+
+/// The further differences for a client with the `user-agent` of a gRPC library.
+const DIFFERENCES_FOR_LIBRARIES: &[Difference] = &[
+    Difference {
+        reason: "A gRPC library finds the messages in any frames. Shared frames cost less, and h2 limits small ones.",
+        cases: &["watchers"],
+        etcd: &["DATA with one message"],
+        ours: &["DATA with several messages"],
+    },
+    Difference {
+        reason: "The application may wait for the headers of a stream before it continues, so they leave at once.",
+        cases: &["silent watch", "observation without a leader"],
+        etcd: &[],
+        ours: &["HEADERS", ":status: 200", "content-type: application/grpc"],
+    },
+    Difference {
+        reason: "The headers of the stream have left at once, so its status needs a frame of its own.",
+        cases: &["no renewals", "deadline of a silent watch", "malformed watch request"],
+        etcd: &["HEADERS, END_STREAM"],
+        ours: &["HEADERS", "HEADERS, END_STREAM"],
+    },
+];
+/// The cases that do not run for a library. No library sends the first three. In the others, timing decides which messages
+/// share a frame.
+const NOT_FOR_LIBRARIES: [&str; 6] = [
+    "reply to an open request",
+    "error for an open request",
+    "two messages",
+    "snapshot",
+    "renewals",
+    "events",
 ];
 
 struct Call {
@@ -125,7 +146,8 @@ enum Until {
     Messages(usize),
     /// A later call on the same connection has ended.
     OtherCall,
-    /// The server has got SIGTERM after the first message, and has sent a GOAWAY.
+    /// The server has got SIGTERM after the first message, and has sent a GOAWAY. After that, etcd keeps the stream for some
+    /// seconds and closes the connection. We end the stream with `UNAVAILABLE`, so that its client moves on at once.
     Stop,
 }
 
@@ -154,9 +176,7 @@ fn unary_calls() -> Vec<(&'static str, Call)> {
         ("reply", ended(RANGE, KEY_A)),
         ("large reply", ended(RANGE, KEY_B)),
         ("reply of another service", ended("/etcdserverpb.Cluster/MemberList", EMPTY)),
-        ("reply to Go", ended(RANGE, KEY_A).with("user-agent", "grpc-go/1.83.2")),
         ("error", ended(RANGE, EMPTY)),
-        ("error for tonic", ended(RANGE, EMPTY).with("user-agent", "tonic/0.14.11")),
         ("error with escapes", ended("/etcdserverpb.KV/a%20b%7B", EMPTY)),
         ("unknown service", ended("/unknown.Service/Method", EMPTY)),
         ("reply to an open request", open(RANGE, KEY_A)),
@@ -177,25 +197,21 @@ fn unary_calls() -> Vec<(&'static str, Call)> {
 }
 
 fn streams() -> Vec<(&'static str, Call)> {
-    let watchers = || open(WATCH, &WATCH_A.repeat(3)).until(Until::Messages(3));
-    let silent_watch = || open(WATCH, b"").until(Until::OtherCall);
     vec![
         ("list", ended(RANGE_STREAM, KEY_A)),
         ("large list", ended(RANGE_STREAM, KEY_B)),
         ("refused list", ended(RANGE_STREAM, EMPTY)),
+        ("list for an open request", open(RANGE_STREAM, KEY_A).until(Until::OtherCall)),
         ("snapshot", ended(SNAPSHOT, EMPTY)),
         ("observation", ended(OBSERVE, NAME_E).until(Until::Messages(1))),
         ("observation without a leader", ended(OBSERVE, KEY_A).until(Until::OtherCall)),
         ("health", ended("/grpc.health.v1.Health/Watch", EMPTY).until(Until::Messages(1))),
         ("renewals", ended(RENEW, &LEASE_1.repeat(50))),
         ("no renewals", ended(RENEW, b"")),
-        ("watchers", watchers()),
-        ("watchers of tonic", watchers().with("user-agent", "tonic/0.14.11")),
-        ("watchers of Go", watchers().with("user-agent", "grpc-go/1.83.2")),
+        ("watchers", open(WATCH, &WATCH_A.repeat(3)).until(Until::Messages(3))),
         ("events", open(WATCH, &WATCH_A_FROM_1.repeat(3)).until(Until::Messages(6))),
         ("watch with an ended request", ended(WATCH, WATCH_A).until(Until::Messages(1))),
-        ("silent watch", silent_watch()),
-        ("silent watch of tonic", silent_watch().with("user-agent", "tonic/0.14.11")),
+        ("silent watch", open(WATCH, b"").until(Until::OtherCall)),
         ("deadline of a silent watch", open(WATCH, b"").with("grpc-timeout", "50m")),
         ("malformed watch request", open(WATCH, MALFORMED)),
         ("error after a message", open(WATCH, WATCH_A).until(Until::EndAfter(BEGIN_OF_3_MB))),
@@ -213,31 +229,46 @@ fn calls_with_auth() -> Vec<(&'static str, Call)> {
 
 #[test]
 fn settings_frames_and_fields_equal_those_of_etcd() -> Outcome {
+    compare_for(None, DIFFERENCES)
+}
+
+#[test]
+fn libraries_get_only_early_headers_and_shared_frames_beyond_that() -> Outcome {
+    compare_for(Some("grpc-go/1.83.2"), &[DIFFERENCES, DIFFERENCES_FOR_LIBRARIES].concat())
+}
+
+fn compare_for(library: Option<&'static str>, differences: &[Difference]) -> Outcome {
     let record_both_phases = |server: &Server| {
         runtime()?.block_on(async {
             let settings = Tapped::connect(server.address()).await?.settings().await?;
             let settings = settings.iter().map(|(name, value)| format!("{name} {value}"));
             let mut recorded = vec![("settings", settings.collect())];
-            recorded.extend(record_all(server, unary_calls()).await?);
-            recorded.extend(record_all(server, streams()).await?);
+            recorded.extend(record_all(server, library, unary_calls()).await?);
+            recorded.extend(record_all(server, library, streams()).await?);
             enable_auth(server)?;
-            recorded.extend(record_all(server, calls_with_auth()).await?);
+            recorded.extend(record_all(server, library, calls_with_auth()).await?);
             Ok(recorded)
         })
     };
-    compare(record_both_phases, DIFFERENCES)
+    compare(record_both_phases, differences)
 }
 
 async fn record_all(
     server: &Server,
+    library: Option<&'static str>,
     calls: Vec<(&'static str, Call)>,
 ) -> anyhow::Result<Vec<Recorded>> {
     let mut recorded = Vec::new();
-    for (name, call) in calls {
+    for (name, mut call) in calls {
+        if library.is_some() && NOT_FOR_LIBRARIES.contains(&name) {
+            continue;
+        }
+        call.headers.extend(library.map(|agent| ("user-agent", agent)));
+        let is_race = server.kind() == Kind::Etcd && name.starts_with("deadline");
         let mut transcript = Transcript::new();
         for _ in 0..ATTEMPTS_MAX {
             transcript = record(server, &call).await.context(name)?;
-            if !transcript.iter().any(|line| line == CANCELLED) {
+            if !(is_race && transcript.iter().any(|line| line == CANCELLED)) {
                 break;
             }
         }

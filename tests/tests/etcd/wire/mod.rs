@@ -16,6 +16,7 @@ use super::{etcd, quorate};
 type Transcript = Vec<String>;
 
 /// Lines that only one server sends in some cases. Each line is given by its beginning.
+#[derive(Clone, Copy)]
 struct Difference {
     reason: &'static str,
     cases: &'static [&'static str],
