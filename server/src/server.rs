@@ -51,7 +51,7 @@ use crate::member::peer::{JoinError, PeerSecurity, PeerServer, Peers};
 use crate::member::runtime::handle::{Handle, Stop};
 use crate::member::runtime::repair::RESTART;
 use crate::member::runtime::{self, Progress, RecoverError, Report, RunError, Running, Setup};
-use crate::storage::data_dir::{APPLY_LEVEL, DataDir, DataDirError, exit};
+use crate::storage::data_dir::{APPLY_LEVEL, DataDir, DataDirError, Identity, exit};
 use crate::storage::free_space::log_full_disks;
 use crate::storage::os_fs::{OsFs, is_open_to_others};
 use crate::telemetry::Metrics;
@@ -191,7 +191,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     let quota_bytes =
         quota.as_ref().map(BackendQuotaReloader::quota_bytes).or(config.storage.quota_bytes);
     let options = options::options(config, &setup, recovered.wal.segment_bytes(), quota_bytes)?;
-    if let Some(snapshot) = recovered.data_dir.identity().and_then(backup::restored_from) {
+    if let Some(snapshot) = recovered.data_dir.identity().and_then(Identity::restored_from) {
         peers.require_snapshot(snapshot);
     }
     let network = Arc::new(peers.clone());

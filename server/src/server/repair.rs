@@ -14,9 +14,8 @@ use crate::member::runtime::repair::{
     self, Attempt, DonorSearch, End, Installation, Marker, RESTART, SearchStep,
 };
 use crate::member::runtime::{Progress, RecoverError, Recovered, RunError, Setup};
-use crate::storage::data_dir::DataDir;
+use crate::storage::data_dir::{DataDir, Identity};
 use crate::telemetry::status_reason;
-use crate::tools::backup;
 
 /// The parts of a starting member.
 pub(super) struct Start<'a> {
@@ -115,7 +114,7 @@ impl Start<'_> {
         blocking(move || {
             let data_dir =
                 DataDir::open(setup.fs.clone(), &setup.data_dir, setup.wal_dir.as_deref())?;
-            if let Some(snapshot) = data_dir.identity().and_then(backup::restored_from) {
+            if let Some(snapshot) = data_dir.identity().and_then(Identity::restored_from) {
                 peers.require_snapshot(snapshot);
             }
             Ok(())

@@ -7,7 +7,8 @@ mod fixture;
 use std::path::Path;
 
 use anyhow::Context as _;
-use quorate_harness::blocking::succeed;
+use quorate_harness::blocking::{Client, succeed};
+use quorate_harness::process::{Program, Server};
 use quorate_harness::release::{self, ARCHIVED_CASES, Release, targets};
 use serde_json::Value;
 
@@ -80,6 +81,35 @@ fn release_restores_a_merged_archive() -> Outcome {
         it.assert_restores(&["--to-time", second["time"].as_str().context("no time")?], revision)?;
         it.assert_restores(&[&format!("--to-revision={}", revision + 1)], revision + 1)?;
         it.assert_restores(&[], last)?;
+    }
+    Ok(())
+}
+
+/// The release stores no record of who has compacted, and its restore compacts at the restored revision.
+#[test]
+fn restore_by_the_release_is_no_sign_that_history_may_go() -> Outcome {
+    let mut it = Fixture::start(&quorate())?;
+    let _archiver = it.followed()?;
+    it.put_archived("restored")?;
+    it.binary = released()?;
+    let old = Program::quorate(released()?);
+
+    for is_compacted_by_client in [false, true] {
+        let mut server = Server::start_on(&old, |data_dir, ports| {
+            succeed(&mut it.restore_command(data_dir, &ports.peer_url(), &[])).map(drop)
+        })?;
+        let client = Client::open(&server.url())?;
+        let revision = client.put("later", "v")?;
+        if is_compacted_by_client {
+            client.compact(revision, true)?;
+        }
+        drop(client);
+        server.terminate()?;
+        server.set_binary(&current());
+        server.restart()?;
+        // The reply follows a turn of the member, which publishes the metric.
+        Client::open(&server.url())?.put("upgraded", "v")?;
+        assert_eq!(server.metric("quorate_compact_when_full")? > 0.0, is_compacted_by_client);
     }
     Ok(())
 }

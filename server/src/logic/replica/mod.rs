@@ -225,7 +225,6 @@ impl Replica {
         let applied_index = log.applied_index;
         // The recovery has restored leases and attached keys, which no entry did.
         stored.machine.take_digest();
-        stored.machine.infer_past_compactions(|| view.read().has_real_compaction());
         let divergence = Divergence::new(&config, stored.lineage, &log, stored.meta.applied_term);
         Ok(Self {
             now_tick: 0,

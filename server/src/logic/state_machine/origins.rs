@@ -88,7 +88,7 @@ impl StateMachine {
     /// Begins the record of compactions in a store of etcd or of release 0.8, which has none.
     ///
     /// Such a store does not say who has compacted it. But its owner has already let history go, by a client or by a
-    /// setting, unless the compaction is the bump of a restore or of a survivor. `has_real_compaction` tells the two apart.
+    /// setting, unless a restore or a survivor's bump has left the compaction. `has_real_compaction` tells the two apart.
     pub(crate) fn infer_past_compactions(&mut self, has_real_compaction: impl FnOnce() -> bool) {
         if self.past_compactions.is_none() {
             let by_client = has_real_compaction();

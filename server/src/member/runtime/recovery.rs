@@ -244,6 +244,7 @@ fn load(
         opened.store.note_index_file(report.index_file_revision);
     }
     attach_keys(&key_space, stored.machine.lessor_mut());
+    stored.machine.infer_past_compactions(|| has_own_compaction(&key_space, &data_dir));
     let log = consensus::Recovered {
         hard_state: log.hard_state,
         conf_state: stored.meta.conf_state.clone(),
@@ -400,6 +401,16 @@ fn check_rows(path: PathBuf, recorded: u64, report: &Report) -> Result<(), OpenE
         action: "read",
         fault,
     })
+}
+
+/// Returns whether a client or a retention of this cluster has compacted the store.
+///
+/// A restore without a bump leaves a compaction that looks like theirs: an archive is restored as a store that is compacted
+/// at the restored revision, and a snapshot keeps the compaction of its former cluster.
+fn has_own_compaction(key_space: &KeySpace, data_dir: &DataDir) -> bool {
+    let restored_revision = data_dir.identity().and_then(Identity::restored_revision);
+    restored_revision.is_none_or(|restored| key_space.compact_revision() > restored)
+        && key_space.has_real_compaction()
 }
 
 /// Attaches the keys to their leases.

@@ -15,6 +15,10 @@ const FORMAT_WITHOUT_SURVIVOR: u64 = 2;
 /// The first format, which does not contain the flags of the creation.
 const FORMAT_WITHOUT_FLAGS: u64 = 1;
 
+/// Precedes the description of the backup in [`Identity::created_by`]. The description has no field of its own, because
+/// release 0.1 would refuse an identity with an unknown field.
+pub(crate) const RESTORED_FROM: &str = ", restored from ";
+
 /// The owner of a data dir, and how it was created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
@@ -107,6 +111,17 @@ impl Identity {
     /// Returns the cluster ID in the log, the state store and the index files.
     pub fn files_cluster_id(&self) -> u64 {
         self.survivor.map_or(self.cluster_id, |survivor| survivor.first_cluster_id)
+    }
+
+    /// Describes the backup from which the data dir was restored. Backups with equal contents have equal descriptions, in
+    /// all releases.
+    pub fn restored_from(&self) -> Option<&str> {
+        self.created_by.split_once(RESTORED_FROM).map(|(_, backup)| backup)
+    }
+
+    /// Returns the revision at which a restored member began. The restore has put it into the description.
+    pub(crate) fn restored_revision(&self) -> Option<i64> {
+        self.restored_from()?.strip_prefix("revision ")?.split(' ').next()?.parse().ok()
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {

@@ -36,6 +36,7 @@ use std::path::{Path, PathBuf};
 
 use self::creation::Purpose;
 pub use self::error::{DataDirError, exit};
+pub(crate) use self::identity::RESTORED_FROM;
 pub use self::identity::{FORMAT, Identity, MadeWith, Survivor};
 pub use self::level::{APPLY_LEVEL, FIRST_LEVEL, Level, USERS_LEVEL};
 use super::fs::{OpenMode, SharedFs};

@@ -110,9 +110,9 @@ pub(crate) mod survey;
 
 pub(crate) use migrate::{Forecast, Goal, convert, used_bytes};
 pub use migrate::{MigrateError, Migration};
-pub use restore::{BackupRestoreError, Restored, restored_from};
+pub use restore::{BackupRestoreError, Restored};
 pub(crate) use restore::{
-    RestoreOptions, check_empty, restore_image, restore_nothing, restored_revision, saved_revision,
+    RestoreOptions, check_empty, restore_image, restore_nothing, saved_revision,
 };
 pub(crate) use salvage::last_entry;
 pub use salvage::{Salvaged, salvage};

@@ -20,7 +20,7 @@ use crate::member::runtime::bump::bumped;
 use crate::member::runtime::recovery::identity;
 use crate::member::runtime::{RecoverError, Setup};
 use crate::storage::backup::{Image, ImageError, Records};
-use crate::storage::data_dir::{DataDir, Identity, USERS_LEVEL};
+use crate::storage::data_dir::{DataDir, Identity, RESTORED_FROM, USERS_LEVEL};
 use crate::storage::etcd::{has_lost_users, read_users, read_value, without_checkpoint};
 use crate::storage::fs::SharedFs;
 use crate::storage::index_file;
@@ -34,21 +34,6 @@ pub(super) const ROWS_PER_PART: usize = 10_000;
 pub(super) const BYTES_PER_PART: usize = 1 << 20;
 /// The parts that one thread reads while another thread still writes earlier parts.
 pub(super) const PARTS_AHEAD: usize = 4;
-
-/// Precedes the description of the backup in [`Identity::created_by`]. The description has no field of its own, because
-/// release 0.1 would refuse an identity with an unknown field.
-pub(super) const RESTORED_FROM: &str = ", restored from ";
-
-/// Describes the backup from which a data directory was restored. Backups with equal contents have equal descriptions,
-/// in all releases.
-pub fn restored_from(identity: &Identity) -> Option<&str> {
-    identity.created_by.split_once(RESTORED_FROM).map(|(_, backup)| backup)
-}
-
-/// Returns the revision at which a restored member began. [`Extent::write`] has put it into the description.
-pub(crate) fn restored_revision(identity: &Identity) -> Option<i64> {
-    restored_from(identity)?.strip_prefix("revision ")?.split(' ').next()?.parse().ok()
-}
 
 /// A CRC-32C over the restored contents. The files of two members differ even if their contents are equal.
 #[derive(Default)]
@@ -320,7 +305,8 @@ impl<'a> Contents<'a> {
         Ok(Self { image, extent: extent.bumped(options), keeps_checkpoints: true })
     }
 
-    /// Creates the state store, with the records of `inventory`. Also returns the description for [`restored_from`].
+    /// Creates the state store, with the records of `inventory`. Also returns the description for
+    /// [`Identity::restored_from`].
     pub(super) fn write(
         &self,
         fs: &SharedFs,

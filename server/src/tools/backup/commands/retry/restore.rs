@@ -42,7 +42,7 @@ use crate::storage::wal::{Position, Wal};
 use crate::tools::backup::archive::{Archive, Point, TimelineId};
 use crate::tools::backup::commands::Host;
 use crate::tools::backup::commands::error::CommandError;
-use crate::tools::backup::{RestoreOptions, last_entry, restored_revision};
+use crate::tools::backup::{RestoreOptions, last_entry};
 
 const DIRECTORY_SUFFIX: &str = ".job";
 const RECORD_FILE: &str = "task.json";
@@ -310,7 +310,7 @@ async fn find_earlier(
     let record = record
         .and_then(|json| serde_json::from_slice::<Record>(&json).ok())
         .filter(|record| record.incarnation == identity.incarnation);
-    let Some((Record { task, is_chosen, .. }, revision)) = record.zip(restored_revision(&identity))
+    let Some((Record { task, is_chosen, .. }, revision)) = record.zip(identity.restored_revision())
     else {
         return Err(RestoreAttempt::refusal(data_dir, "no attempt of this Job has recorded it"));
     };
