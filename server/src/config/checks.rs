@@ -66,7 +66,7 @@ fn read(settings: &Settings, mut notices: Vec<String>) -> Config {
     join.mistakes = mistakes::find(settings, &member, first_start::names_others(settings));
     listen.tls = tls::read(settings, &member.data_dir, &cluster, &mut notices);
     let auto_compaction = settings.keep(auto_compaction(settings)).unwrap_or(AutoCompaction::Off);
-    let storage = storage(settings, auto_compaction);
+    let storage = storage(settings);
     Config {
         member,
         join,
@@ -311,7 +311,7 @@ pub(super) fn affordable_bytes(default_bytes: u64, memory_bytes: u64) -> u64 {
     (default_bytes * memory_bytes / FULL_BUFFERS_MEMORY_BYTES).max(CACHE_BYTES_MIN)
 }
 
-fn storage(settings: &Settings, auto_compaction: AutoCompaction) -> StorageConfig {
+fn storage(settings: &Settings) -> StorageConfig {
     let memory_bytes = process_memory::limit_bytes() as u64;
     let buffer_bytes = |name| match settings.is_default(name) {
         true => affordable_bytes(settings.number(name), memory_bytes),
@@ -327,7 +327,7 @@ fn storage(settings: &Settings, auto_compaction: AutoCompaction) -> StorageConfi
         quota_bytes: backend_quota::of_flag(settings),
         quota_file: backend_quota::file(settings),
         auto_disarm: auto_disarm(settings),
-        compacts_when_full: compacts_when_full(settings, auto_compaction),
+        compacts_when_full: compacts_when_full(settings),
         window_bytes: buffer_bytes("quorate-window-bytes"),
         cache_bytes,
     }
@@ -344,15 +344,12 @@ fn auto_disarm(settings: &Settings) -> AutoDisarm {
     }
 }
 
-/// Early compaction costs history, so it is on by default only if the owner has shown that history may go.
-fn compacts_when_full(settings: &Settings, auto_compaction: AutoCompaction) -> Option<bool> {
+fn compacts_when_full(settings: &Settings) -> Option<bool> {
     if !settings.is_default(COMPACT_WHEN_FULL) {
         Some(settings.flag(COMPACT_WHEN_FULL))
-    } else if settings.is_set("start-dir") {
-        // The operator says "off" by omitting the variable.
-        Some(false)
     } else {
-        (auto_compaction != AutoCompaction::Off).then_some(true)
+        // The operator says "off" by omitting the variable.
+        settings.is_set("start-dir").then_some(false)
     }
 }
 

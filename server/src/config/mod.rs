@@ -245,7 +245,8 @@ pub struct StorageConfig {
     /// The file that overrides `quota_bytes`, and may be in `--start-dir`.
     pub(crate) quota_file: Option<BackendQuotaFile>,
     pub auto_disarm: AutoDisarm,
-    /// Whether the leader compacts history before it fills the store. With `None`, it does once a client has compacted.
+    /// Whether the leader compacts history before it fills the store. With `None`, it does if a retention is set, or once
+    /// a client has compacted.
     pub compacts_when_full: Option<bool>,
     /// Memory for the newest revisions.
     pub window_bytes: u64,

@@ -712,13 +712,11 @@ fn copied_name_does_not_join_by_the_list() {
 }
 
 #[test]
-fn early_compaction_is_on_once_the_owner_has_shown_that_history_may_go() {
+fn only_the_flag_and_the_operator_decide_early_compaction_in_advance() {
     const OPERATOR: &str = "--start-dir s --join http://a:2380 --auto-compaction-retention 1h";
     for (line, variable, expected) in [
         ("", None, None),
-        ("--auto-compaction-retention 0", None, None),
-        ("--auto-compaction-retention 1h", None, Some(true)),
-        ("--auto-compaction-mode revision --auto-compaction-retention 9", None, Some(true)),
+        ("--auto-compaction-retention 1h", None, None),
         ("--auto-compaction-retention 1h", Some("false"), Some(false)),
         ("--quorate-compact-when-full=false", None, Some(false)),
         ("--quorate-compact-when-full", None, Some(true)),

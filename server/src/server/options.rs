@@ -196,7 +196,7 @@ fn replica_config(
         compact_when_full: match config.storage.compacts_when_full {
             Some(true) => replica::CompactWhenFull::Always,
             Some(false) => replica::CompactWhenFull::Never,
-            None => replica::CompactWhenFull::AfterClient,
+            None => replica::CompactWhenFull::IfHistoryMayGo,
         },
         disarm_below_bytes: (auto_disarm != AutoDisarm::Off).then_some(disarm_below_bytes),
         disarms_unknown_alarms: auto_disarm == AutoDisarm::AlsoUnknown,

@@ -107,3 +107,38 @@ fn raised_quota_waits_for_a_member_of_0_8() -> Outcome {
     assert_eq!(cluster.status(0)?.db_size_quota, 8 << 20);
     Ok(())
 }
+
+/// Members of release 0.8 report no quota, so the first upgraded member cannot know that its own is a typo.
+#[test]
+fn first_upgraded_member_keeps_the_history_despite_a_mistyped_quota() -> Outcome {
+    let flags = ["--quota-backend-bytes=32000000", "--auto-compaction-retention=1h"];
+    let program = Program::quorate(released()?).patient().with(&flags);
+    let mut cluster = Cluster::start_direct(&program, MEMBERS)?;
+    let client = Client::open(&cluster[2].url())?;
+    let first = client.put("first", "v")?;
+    cluster.terminate(0)?;
+    cluster.as_mut()[0].set_binary(&current());
+    cluster.respawn_with(0, &["--quota-backend-bytes=4000000"])?;
+    cluster.wait_healthy(0)?;
+    cluster.move_leader(0)?;
+
+    let refusal = flood(&Client::open(&cluster[0].url())?).expect_err("the small quota counts");
+    assert!(format!("{refusal:#}").contains("database space exceeded"), "{refusal:#}");
+
+    // The second upgraded member corrects the quota, which ends the alarm.
+    replace(&mut cluster, 1, &current())?;
+    assert_eq!(client.all(first)?.len(), 1);
+    flood(&Client::open(&cluster[0].url())?).map(drop)
+}
+
+#[test]
+fn first_upgraded_member_compacts_early_if_the_flag_says_so() -> Outcome {
+    let program = Program::quorate(released()?).patient().with(&["--quota-backend-bytes=16000000"]);
+    let mut cluster = Cluster::start_direct(&program, MEMBERS)?;
+    cluster.terminate(0)?;
+    cluster.as_mut()[0].set_binary(&current());
+    cluster.respawn_with(0, &["--quorate-compact-when-full"])?;
+    cluster.wait_healthy(0)?;
+    cluster.move_leader(0)?;
+    flood(&Client::open(&cluster[0].url())?).map(drop)
+}

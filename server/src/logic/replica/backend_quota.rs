@@ -127,6 +127,11 @@ impl BackendQuota {
         }
     }
 
+    /// Returns whether another voter has reported its quota, or there is no other voter.
+    pub(super) fn is_cross_checked(&self, voters: &[u64]) -> bool {
+        voters.len() == 1 || self.known_quotas(voters).count() > 1
+    }
+
     /// Decides the counting quota. Returns it if it has changed.
     fn decide(&mut self, voters: &[u64], compacts_early: bool) -> Option<u64> {
         let configured_bytes = self.status.configured_bytes;
@@ -315,6 +320,18 @@ mod tests {
         assert_eq!(member.hears(3, 8, 0), 8);
         assert_eq!(member.0.status.report.quota_bytes, 1);
         assert_eq!(member.0.decide(&VOTERS, false), Some(1), "a member may behave as etcd does");
+    }
+
+    #[test]
+    fn only_another_voter_cross_checks_a_quota() {
+        let mut member = Member::new(1, 0);
+        member.hears(9, 8, 0);
+        assert!(!member.0.is_cross_checked(&VOTERS), "a learner's quota does not count");
+        assert!(member.0.is_cross_checked(&[1]));
+        member.hears(2, 8, 0);
+        assert!(member.0.is_cross_checked(&VOTERS));
+        member.0.receive(2, None, &VOTERS);
+        assert!(!member.0.is_cross_checked(&VOTERS), "the voter went back to release 0.8");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use super::early_compaction::{
 };
 use super::no_space::NoSpaceAlarm;
 use super::room::{Room, SpaceLimits};
-use super::{Config, Replica};
+use super::{AutoCompaction, Config, Replica};
 use crate::logic::mvcc::KeySpace;
 use crate::logic::state_machine::{AlarmKind, Command, Request, internal};
 
@@ -22,8 +22,8 @@ const HELD_BY_TRANSFER_REVISION: i64 = -2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactWhenFull {
     Never,
-    /// Only in a store that a client has compacted, which shows that its history may go.
-    AfterClient,
+    /// Only if the owner has shown that history may go: a retention is set, or a client has compacted the store.
+    IfHistoryMayGo,
     Always,
 }
 
@@ -67,7 +67,10 @@ impl Replica {
     pub(crate) fn may_compact_early(&self) -> bool {
         match self.config.compact_when_full {
             CompactWhenFull::Never => false,
-            CompactWhenFull::AfterClient => self.machine.past_compactions().by_client,
+            CompactWhenFull::IfHistoryMayGo => {
+                let has_retention = !matches!(self.config.auto_compaction, AutoCompaction::Off);
+                has_retention || self.machine.past_compactions().by_client
+            }
             CompactWhenFull::Always => true,
         }
     }
@@ -180,6 +183,7 @@ impl Replica {
             is_leader: state.is_leader,
             may_compact: self.leading_term().is_some() && self.consensus.can_propose(),
             is_alone: self.is_alone(),
+            doubts_quota: state.is_leader && self.doubts_quota(),
             has_caught_up: has_settled_leader && self.progress.is_idle(),
             is_apply_paused: self.is_apply_paused(),
             store,
@@ -196,6 +200,15 @@ impl Replica {
                 is_corrupt: self.machine.is_raised(AlarmKind::Corrupt),
             },
         })
+    }
+
+    /// Returns whether this member's quota may be a typo that no other voter could correct, because they all run release 0.8.
+    ///
+    /// The cluster then refuses writes at that quota as it did before the upgrade, which costs no history. But a user who has
+    /// set the flag relies on early compaction since release 0.8, and keeps it.
+    fn doubts_quota(&self) -> bool {
+        self.config.compact_when_full == CompactWhenFull::IfHistoryMayGo
+            && !self.space.quota.is_cross_checked(&self.progress.conf_state.voters)
     }
 
     fn store_bytes(&self, keys: &KeySpace) -> StoreBytes {

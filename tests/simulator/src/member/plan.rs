@@ -83,7 +83,7 @@ impl MemberPlan {
     pub(crate) fn compact_when_full(&self) -> CompactWhenFull {
         match self.when_full {
             Some(WhenFull::Compacts) => CompactWhenFull::Always,
-            Some(WhenFull::CompactsAfterClient) => CompactWhenFull::AfterClient,
+            Some(WhenFull::CompactsAfterClient) => CompactWhenFull::IfHistoryMayGo,
             Some(WhenFull::Refuses) | None => CompactWhenFull::Never,
         }
     }

@@ -53,6 +53,8 @@ pub(super) struct Facts {
     /// This member leads and can propose, and it has applied the entries of all earlier leaders.
     pub(super) may_compact: bool,
     pub(super) is_alone: bool,
+    /// This member leads, and must not risk the history on a quota that only it has reported.
+    pub(super) doubts_quota: bool,
     /// This member knows a leader, has applied an entry of that leader, and has no further entry to apply.
     pub(super) has_caught_up: bool,
     /// Applying waits for the flusher.
@@ -282,18 +284,17 @@ impl EarlyCompactor {
         let limits = self.limits;
         let fill = self.fill(facts);
         let is_expected = self.is_demanded(facts) || facts.compaction.is_compacting;
-        let relief = if self.excess.is_far_above
-            || facts.alarms.is_corrupt
-            || limits.is_full_of_live_data(fill)
-        {
-            Relief::Never
-        } else if !limits.needs_compaction(fill) || !is_expected {
-            Relief::Later
-        } else if self.has_given_up(facts.now_tick) {
-            Relief::Never
-        } else {
-            Relief::Coming
-        };
+        let may_be_mistyped = self.excess.is_far_above || facts.doubts_quota;
+        let relief =
+            if may_be_mistyped || facts.alarms.is_corrupt || limits.is_full_of_live_data(fill) {
+                Relief::Never
+            } else if !limits.needs_compaction(fill) || !is_expected {
+                Relief::Later
+            } else if self.has_given_up(facts.now_tick) {
+                Relief::Never
+            } else {
+                Relief::Coming
+            };
         Room {
             limits,
             fill,
