@@ -31,8 +31,10 @@ const STEP_ROWS: usize = if cfg!(test) { 4 } else { 10_000 };
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CutGoal {
     pub(crate) wanted_bytes: u64,
-    /// The compaction passes a mass deletion only if it would otherwise free less than this.
+    /// The compaction goes on through a run of single deletions for as long as it has freed less than this.
     pub(crate) needed_bytes: u64,
+    /// The compaction passes a mass deletion only if it would otherwise free less than this. At most `needed_bytes`.
+    pub(crate) urgent_bytes: u64,
     /// A revision is a mass deletion if the values that it deletes have at least so many bytes.
     pub(crate) mass_deletion_bytes: u64,
 }
@@ -149,7 +151,7 @@ impl HistoryCut {
 
     /// Ends a walk. Returns the result if the bucket that contains it is small enough, or else prepares its division.
     fn narrow(&mut self) -> CutStep {
-        let CutGoal { wanted_bytes, needed_bytes, mass_deletion_bytes } = self.goal;
+        let CutGoal { wanted_bytes, needed_bytes, urgent_bytes, mass_deletion_bytes } = self.goal;
         let width = self.bucket_width();
         let mut taken = self.earlier;
         let mut later_deleted_bytes: u64 =
@@ -162,8 +164,12 @@ impl HistoryCut {
             let begins_run = bucket.is_deleting() && later_deleted_bytes >= mass_deletion_bytes;
             // If writes need nothing, then keys that come and go have asked for this compaction. They are no mistake.
             let is_worth_it = needed_bytes > 0 && taken.freed_bytes >= mass_deletion_bytes;
-            let should_stop = is_mass && first == last || begins_run && is_worth_it && !is_mass;
-            if should_stop && taken.freed_bytes >= needed_bytes {
+            let should_stop = if is_mass {
+                first == last && taken.freed_bytes >= urgent_bytes
+            } else {
+                begins_run && is_worth_it && taken.freed_bytes >= needed_bytes
+            };
+            if should_stop {
                 return if taken.freed_bytes == 0 {
                     CutStep::Spared
                 } else {
@@ -173,7 +179,7 @@ impl HistoryCut {
 
             taken.add(*bucket);
             later_deleted_bytes -= bucket.deleted_bytes;
-            let may_stop_inside = is_mass && first < last && taken.freed_bytes >= needed_bytes;
+            let may_stop_inside = is_mass && first < last && taken.freed_bytes >= urgent_bytes;
             if !may_stop_inside {
                 let Some(excess_bytes) = taken.freed_bytes.checked_sub(wanted_bytes) else {
                     continue;

@@ -104,9 +104,11 @@ impl IndexCapacity {
     pub(super) fn goal(self, index: Footprint, is_awaited: bool) -> CutGoal {
         let wanted_bytes = (index.history_bytes() / 2).min(self.share(GOAL_PERCENT_MAX));
         let excess_bytes = index.bytes.saturating_sub(self.share(SPARING_PERCENT_MAX));
+        let needed_bytes = excess_bytes.max(is_awaited.into()).min(wanted_bytes);
         CutGoal {
             wanted_bytes,
-            needed_bytes: excess_bytes.max(is_awaited.into()).min(wanted_bytes),
+            needed_bytes,
+            urgent_bytes: needed_bytes,
             mass_deletion_bytes: self.share(MASS_DELETION_PERCENT),
         }
     }

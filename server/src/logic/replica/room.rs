@@ -21,14 +21,14 @@
 //! writes again, which that member must apply too. So each member counts the small writes that it applies beyond 95 %, and
 //! admits small writes until they have used up the reserve, whatever the size of its store.
 
-use crate::logic::mvcc::CutGoal;
-
 /// The store is compacted from this share of the quota on, in percent.
 const COMPACT_PERCENT: u64 = 90;
 /// The leader disarms the NOSPACE alarm of a member below this share.
 const DISARM_PERCENT: u64 = 90;
 /// Large writes wait for a compaction from this share on.
 const LARGE_WRITES_PERCENT: u64 = 95;
+/// If only small writes follow a mass deletion, its values stay up to this share. The rest lasts while the compaction runs.
+const SPARING_PERCENT_MAX: u64 = 99;
 /// Writes wait for a state transfer from this share on, and the leader then ends that transfer.
 const TRANSFER_PERCENT: u64 = 150;
 /// A revision that deletes values of this share is a mass deletion.
@@ -72,7 +72,7 @@ pub(crate) struct Fill {
 /// The prospect of an early compaction, for a write that does not fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Relief {
-    /// No compaction is due yet, but one will follow when writes have added to the store.
+    /// No compaction is due yet, or it would only take a mass deletion. One will follow when writes have added to the store.
     Later,
     /// A compaction is due or running.
     Coming,
@@ -167,10 +167,14 @@ impl SpaceLimits {
         self.needs_compaction(fill) && churn_bytes >= self.share(CHURN_PERCENT).max(1)
     }
 
-    /// Returns what the next compaction should free, if writes need `needed_bytes`.
-    pub(super) fn goal(&self, fill: Fill, needed_bytes: u64) -> CutGoal {
-        let mass_deletion_bytes = self.share(MASS_DELETION_PERCENT).max(1);
-        CutGoal { wanted_bytes: self.goal_bytes(fill), needed_bytes, mass_deletion_bytes }
+    /// Returns the bytes of deleted values from which a revision is a mass deletion.
+    pub(super) fn mass_deletion_bytes(&self) -> u64 {
+        self.share(MASS_DELETION_PERCENT).max(1)
+    }
+
+    /// Returns the size from which writes need the space of a mass deletion.
+    pub(super) fn sparing_bytes_max(&self, has_large_writes: bool) -> u64 {
+        if has_large_writes { self.large_writes_bytes() } else { self.share(SPARING_PERCENT_MAX) }
     }
 
     /// Returns the bytes that a compaction should free: half of the history.

@@ -59,6 +59,32 @@ fn deletion_whose_tombstones_fill_the_store_can_be_undone() -> Outcome {
 }
 
 #[test]
+fn deletion_in_a_nearly_full_store_outlasts_the_writes_that_fit() -> Outcome {
+    for (live_percent, value_bytes) in [(91, PERCENT), (96, 100)] {
+        let cluster = Cluster::start_direct(&with_setting().with(&[QUOTA]), 3)?;
+        let leader = cluster.leader()?;
+        let follower = &cluster[cluster.others(leader)[0]];
+        let client = Client::open(&follower.url())?;
+        let first = client.put("old", "1")?;
+        client.put("old", "2")?;
+        let before_deletion = put_small_keys(&cluster[leader], live_percent)?;
+        let before = contents(follower, 0)?;
+        delete_prefix(&Login::anonymous(&follower.url())?, b"p/")?;
+
+        // The end of the older history shows that the leader has chosen its compaction.
+        client.put("later", vec![0; value_bytes])?;
+        eventually(|| client.all(first).err().context("the old history is still there"))?;
+        client.put("later", vec![0; value_bytes])?;
+        ensure!(contents(follower, before_deletion)? == before, "{live_percent} % were deleted");
+
+        // The leader cannot see that these writes lack room on the follower, and none of them may fail.
+        rewrite_percent(&client, 15)?;
+        ensure!(contents(follower, before_deletion).is_err());
+    }
+    Ok(())
+}
+
+#[test]
 fn old_history_goes_instead_of_a_deletion_while_a_backup_finishes() -> Outcome {
     let cluster = Cluster::start_direct(&with_setting().with(&[QUOTA]), 3)?;
     let leader = &cluster[cluster.leader()?];

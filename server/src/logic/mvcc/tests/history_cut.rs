@@ -56,8 +56,13 @@ fn cut_passes_a_mass_deletion_only_if_the_older_history_is_not_enough() {
         let deletion = keys.current_revision();
         (0..20).for_each(|_| apply(&mut keys, &[(0, Some(1000))]));
 
-        let search = |needed_bytes| {
-            let goal = CutGoal { wanted_bytes: 15_000, needed_bytes, mass_deletion_bytes: 8000 };
+        let search = |urgent_bytes| {
+            let goal = CutGoal {
+                wanted_bytes: 15_000,
+                needed_bytes: 15_000,
+                urgent_bytes,
+                mass_deletion_bytes: 8000,
+            };
             let mut cut = HistoryCut::new(&keys, goal);
             std::iter::repeat_with(|| cut.step(&keys)).find(|step| *step != CutStep::Searching)
         };
@@ -78,7 +83,12 @@ fn cut_stops_before_keys_that_were_deleted_one_by_one() {
     (1..=40).for_each(|key| apply(&mut keys, &[(key, None)]));
     (0..20).for_each(|_| apply(&mut keys, &[(0, Some(1000))]));
 
-    let goal = CutGoal { wanted_bytes: 45_000, needed_bytes: 1, mass_deletion_bytes: 5000 };
+    let goal = CutGoal {
+        wanted_bytes: 45_000,
+        needed_bytes: 1,
+        urgent_bytes: 0,
+        mass_deletion_bytes: 5000,
+    };
     let mut cut = HistoryCut::new(&keys, goal);
     let found = std::iter::repeat_with(|| cut.step(&keys)).find(|step| *step != CutStep::Searching);
     let Some(CutStep::Found(Cut { revision, .. })) = found else { panic!("{found:?}") };
@@ -124,7 +134,7 @@ proptest! {
         prop_assert_eq!((keys.sizes().in_use_bytes, keys.live_bytes()), (used_bytes, live_bytes));
 
         let goal_bytes = (used_bytes - live_bytes) * goal_percent / 100;
-        let goal = CutGoal { wanted_bytes: goal_bytes, needed_bytes: 0, mass_deletion_bytes: u64::MAX };
+        let goal = CutGoal { wanted_bytes: goal_bytes, needed_bytes: 0, urgent_bytes: 0, mass_deletion_bytes: u64::MAX };
         let mut cut = HistoryCut::new(&keys, goal);
         let found = loop {
             if let CutStep::Found(Cut { revision, .. }) = cut.step(&keys) {

@@ -14,7 +14,8 @@
 //!
 //! - Only a write that adds to a nearly full store starts a compaction, or the alarm that such a write has raised.
 //! - Tombstones take no room from writes.
-//! - A compaction stops before a mass deletion, if the older history is enough.
+//! - A compaction passes a mass deletion only if writes would otherwise have to wait: from 95 % of the quota on if a large
+//!   write has followed that deletion, and else from 99 % on. To end a member's alarm, it passes from 90 % on.
 //!
 //! Clients that create and delete small keys all day, such as locks, would then keep the store at twice its quota. So the
 //! leader also compacts while such clients go on in a store that is nearly full with its tombstones. No write waits for such a
@@ -32,6 +33,10 @@
 //! election timeout. A follower that applies no compaction and no sign for the timeout of a request gives up, and its quota
 //! then behaves as without early compaction.
 //!
+//! A leader that spares a mass deletion sends no sign, and cannot see a write that waits on a follower. So while the store
+//! is small enough for such sparing, a follower lets its writes go on after a short time without a sign. Once
+//! those writes have taken the store beyond that size, the leader and its followers all know that the deletion must go.
+//!
 //! # Readers that delay the compaction
 //!
 //! | the reader | is cut off |
@@ -41,7 +46,10 @@
 //! | either | at once, if writes through other members take this store far above its quota |
 
 use super::room::{Fill, Relief, Room, SpaceLimits};
-use crate::logic::mvcc::{Cut, CutStep, HistoryCut, KeySpace};
+use crate::logic::mvcc::{Cut, CutGoal, CutStep, HistoryCut, KeySpace};
+
+/// The longest silence after which a follower assumes that its leader spares a mass deletion: 2 s by default.
+const SIGN_TICKS_MAX: u64 = 20;
 
 /// The state of a replica, as far as early compaction depends on it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -153,11 +161,7 @@ pub(super) struct EarlyCompactor {
     timeouts: Timeouts,
     phase: Phase,
     excess: Excess,
-    /// The term of the last write that has added to a store in need of a compaction. It is unset once that need has ended.
-    ///
-    /// Only a write of the present term counts. A new leader may have restarted since an earlier write, and would not
-    /// compact for it. Its followers therefore admit another write, instead of waiting in vain.
-    demand_term: Option<u64>,
+    demand: Demand,
     churn: Churn,
     past_alarms: PastAlarms,
     /// The compact revision at which a search has found no history before the oldest mass deletion.
@@ -172,9 +176,29 @@ pub(super) struct EarlyCompactor {
     report: CompactionReport,
 }
 
+/// The writes that ask for space, by the terms of their entries.
+///
+/// Only a write of the present term counts. A new leader may have restarted since an earlier write, and would not
+/// compact for it. Its followers therefore admit another write, instead of waiting in vain.
+#[derive(Default)]
+struct Demand {
+    /// The last write that has added to a store in need of a compaction. It is unset once that need has ended.
+    term: Option<u64>,
+    /// The last large write, unless a mass deletion has followed it.
+    large_write_term: Option<u64>,
+}
+
 struct Timeouts {
     request_ticks: u64,
     election_ticks: u64,
+}
+
+impl Timeouts {
+    /// Returns the time within which a follower sees a compaction or a [`Sign`] of a leader that wants to compact.
+    fn sign_ticks(&self) -> u64 {
+        // Long election timeouts must not hold a write for long. Too short a time only lets a write pass that still fits.
+        (2 * self.election_ticks).min(SIGN_TICKS_MAX)
+    }
 }
 
 /// The state of [`EarlyCompactor::notice_far_above`].
@@ -263,7 +287,7 @@ impl EarlyCompactor {
             timeouts: Timeouts { request_ticks, election_ticks },
             phase: Phase::Idle,
             excess: Excess { is_starting: true, is_far_above: false, owes_warning: false },
-            demand_term: None,
+            demand: Demand::default(),
             churn: Churn::default(),
             past_alarms: PastAlarms::default(),
             spared_at: None,
@@ -288,7 +312,8 @@ impl EarlyCompactor {
         let relief =
             if may_be_mistyped || facts.alarms.is_corrupt || limits.is_full_of_live_data(fill) {
                 Relief::Never
-            } else if !limits.needs_compaction(fill) || !is_expected {
+            } else if !limits.needs_compaction(fill) || !is_expected || self.spares_deletion(facts)
+            {
                 Relief::Later
             } else if self.has_given_up(facts.now_tick) {
                 Relief::Never
@@ -330,7 +355,12 @@ impl EarlyCompactor {
 
         if added_bytes > 0 && limits.needs_compaction(after) && !limits.is_full_of_live_data(after)
         {
-            self.demand_term = Some(command.term);
+            self.demand.term = Some(command.term);
+        }
+        if before.live_bytes.saturating_sub(after.live_bytes) >= limits.mass_deletion_bytes() {
+            self.demand.large_write_term = None;
+        } else if !limits.is_small(added_bytes) {
+            self.demand.large_write_term = Some(command.term);
         }
         if command.after.all >= limits.compact_bytes() {
             let tombstone_bytes =
@@ -392,14 +422,37 @@ impl EarlyCompactor {
 
     /// Returns whether writes have asked for space that they do not have yet.
     fn is_demanded(&self, facts: &Facts) -> bool {
-        self.demand_term == Some(facts.term) || facts.alarms.has_member_alarm
+        self.demand.term == Some(facts.term) || facts.alarms.has_member_alarm
+    }
+
+    /// Returns the bytes that a compaction must free even if that takes a mass deletion.
+    fn urgent_bytes(&self, facts: &Facts) -> u64 {
+        let bytes_max = if facts.alarms.has_member_alarm {
+            self.limits.compact_bytes()
+        } else {
+            self.limits.sparing_bytes_max(self.demand.large_write_term == Some(facts.term))
+        };
+        (self.fill(facts).used_bytes + 1).saturating_sub(bytes_max)
+    }
+
+    /// Returns whether the leader leaves a nearly full store alone, because its history begins with a mass deletion.
+    ///
+    /// The leader knows that from its search. A follower concludes it from the leader's silence.
+    fn spares_deletion(&self, facts: &Facts) -> bool {
+        let is_known = self.spared_at == Some(facts.compaction.revision);
+        let is_silent = self.awaited_ticks(facts.now_tick) >= self.timeouts.sign_ticks();
+        let may_spare = !facts.compaction.is_compacting && self.urgent_bytes(facts) == 0;
+        may_spare && (is_known || is_silent)
+    }
+
+    /// Returns the time for which this follower has needed a compaction, without a compaction or a sign from its leader.
+    fn awaited_ticks(&self, now_tick: u64) -> u64 {
+        self.signs.awaited_since_tick.map_or(0, |since_tick| now_tick - since_tick)
     }
 
     /// Returns whether this follower has needed a compaction for the timeout of a request, and its leader has sent none.
     fn has_given_up(&self, now_tick: u64) -> bool {
-        self.signs
-            .awaited_since_tick
-            .is_some_and(|since| now_tick - since >= self.timeouts.request_ticks)
+        self.awaited_ticks(now_tick) >= self.timeouts.request_ticks
     }
 }
 
@@ -408,7 +461,7 @@ impl EarlyCompactor {
     /// Takes the present state of the store. Call this before [`EarlyCompactor::advance`].
     pub(super) fn observe(&mut self, facts: &Facts) -> Vec<SpaceAction> {
         if !self.limits.needs_compaction(facts.store.without_tombstones()) {
-            self.demand_term = None;
+            self.demand.term = None;
         }
         let has_alarm_ended = self.past_alarms.had_member_alarm && !facts.alarms.has_member_alarm;
         self.past_alarms.had_member_alarm = facts.alarms.has_member_alarm;
@@ -486,7 +539,12 @@ impl EarlyCompactor {
                 }
             }
             (_, Some(needed_bytes)) if is_finished && !facts.compaction.is_all_compacted => {
-                let goal = self.limits.goal(facts.store.with_tombstones(), needed_bytes);
+                let goal = CutGoal {
+                    wanted_bytes: self.limits.goal_bytes(facts.store.with_tombstones()),
+                    needed_bytes,
+                    urgent_bytes: self.urgent_bytes(facts).min(needed_bytes),
+                    mass_deletion_bytes: self.limits.mass_deletion_bytes(),
+                };
                 Phase::Searching(HistoryCut::new(keys, goal))
             }
             _ => Phase::Idle,
@@ -512,6 +570,10 @@ impl EarlyCompactor {
 impl EarlyCompactor {
     /// Limits the readers for which writes wait. `has_waiting_writes` is about the clients of this member.
     pub(super) fn tick(&mut self, facts: &Facts, has_waiting_writes: bool) -> Vec<SpaceAction> {
+        if self.spares_deletion(facts) {
+            // Small writes need their whole reserve once the compaction begins, since a backup may delay it.
+            self.renew_reserve();
+        }
         let room = self.room(facts);
         // Followers wait for the leader's next compaction, which waits for the end of the leader's last one. The leader
         // cannot see their writes, but it knows their stores.
@@ -561,9 +623,15 @@ impl EarlyCompactor {
     /// Restarts a follower's wait for a compaction, unless its leader is the one that keeps it waiting.
     fn time_leader(&mut self, facts: &Facts, room: &Room) {
         let is_due = self.limits.needs_compaction(room.fill) && self.is_demanded(facts);
-        let follows = facts.has_caught_up && !facts.is_leader;
+        let may_spare = self.urgent_bytes(facts) == 0;
+        // A follower with a backlog must not give up, but it must notice a sparing leader too.
+        let follows = !facts.is_leader && (facts.has_caught_up || may_spare);
         let awaits_leader = is_due && !room.is_compacting && follows;
-        let since_tick = self.signs.awaited_since_tick.unwrap_or(facts.now_tick);
+        let mut since_tick = self.signs.awaited_since_tick.unwrap_or(facts.now_tick);
+        if may_spare {
+            // The leader may spare a mass deletion for hours, which is no reason to give up on that leader.
+            since_tick = since_tick.max(facts.now_tick.saturating_sub(self.timeouts.sign_ticks()));
+        }
         self.signs.awaited_since_tick = awaits_leader.then_some(since_tick);
     }
 

@@ -95,6 +95,46 @@ fn tombstones_take_no_room_from_writes() {
 }
 
 #[test]
+fn mass_deletion_stays_until_writes_would_wait_for_its_space() {
+    for (live_mb, write_bytes, has_alarm, is_urgent) in [
+        (92, 100, false, false),
+        (98, 100, false, false),
+        (99, 100, false, true),
+        (94, POD_BYTES, false, false),
+        (95, POD_BYTES, false, true),
+        (92, 100, true, true),
+    ] {
+        let mut leader = Member::new(true, store(live_mb, 0));
+        leader.put(POD_BYTES);
+        leader.delete(live_mb, 1);
+        leader.put(write_bytes);
+        leader.facts.alarms.has_member_alarm = has_alarm;
+        let urgent_bytes = leader.compactor.urgent_bytes(&leader.facts);
+        assert_eq!(urgent_bytes > 0, is_urgent, "{live_mb} MB and {write_bytes} B");
+
+        // The search has found no older history.
+        leader.compactor.spared_at = Some(leader.facts.compaction.revision);
+        assert_eq!(leader.needed_bytes().is_some(), is_urgent, "{live_mb} MB and {write_bytes} B");
+    }
+}
+
+#[test]
+fn follower_neither_waits_for_a_sparing_leader_nor_gives_up_on_it() {
+    let mut follower = Member::new(false, store(97, 0));
+    follower.delete(97, 1);
+    follower.put(100);
+    assert_eq!(follower.judge_pod(), Ruling::Wait, "the compaction may be on its way");
+    (0..1000).for_each(|_| drop(follower.tick()));
+    assert_eq!(follower.compactor.room(&follower.facts).judge(4 * MB, 0), Ruling::Admit);
+
+    follower.put(4 * MB);
+    (0..40).for_each(|_| drop(follower.tick()));
+    assert_eq!(follower.judge_pod(), Ruling::Wait, "the leader has seen that write too");
+    (0..30).for_each(|_| drop(follower.tick()));
+    assert_eq!(follower.judge_pod(), Ruling::Refuse, "the leader lacks the setting");
+}
+
+#[test]
 fn only_the_alarm_of_a_member_asks_for_space() {
     let mut leader = Member::new(true, store(100, 0));
     leader.facts.alarms.has_alarm = true;

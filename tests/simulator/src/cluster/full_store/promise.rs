@@ -118,13 +118,22 @@ impl Promise {
         self.sizes.size(current.min(self.sizes.revision()), compacted)
     }
 
-    /// Returns whether the leader has to compact after a write, whatever its leases take.
+    /// Returns whether the leader has to compact after a small write, whatever its leases take.
     pub(super) fn is_compaction_due(&self) -> bool {
         let size = self.size();
         let settings = self.settings();
         self.compacted() < self.sizes.revision()
             && settings.is_nearly_full(size.live_bytes, size.put_bytes - size.live_bytes, 0)
             && size.live_bytes + self.lease_bytes_max < settings.share(95)
+            && (size.put_bytes >= settings.share(99) || !self.begins_with_mass_deletion())
+    }
+
+    /// Returns whether any compaction that frees something would take a mass deletion.
+    fn begins_with_mass_deletion(&self) -> bool {
+        let period = self.period();
+        let mut revisions = period.compacted.max(0) + 1..=self.sizes.revision();
+        let deletion = revisions.find(|revision| self.is_mass_deletion(&period, *revision));
+        deletion.is_some_and(|deletion| self.size_since(deletion - 1) == self.size())
     }
 
     /// Checks the newest state of the cluster. Clients have got so many `refusals` for lack of space, and have asked for
@@ -232,14 +241,16 @@ impl Promise {
         begins_run || self.is_mass_deletion(period, revision + 1)
     }
 
-    /// Returns whether the store would have stayed nearly full, had the compaction stopped before any mass deletion.
+    /// Returns whether large writes would have had to wait, or an alarm would have stayed, had the compaction stopped before
+    /// any mass deletion.
     fn needs_deletions(&self, period: &Period, current: i64, revision: i64) -> bool {
         let size = self.sizes.size(current, period.compacted);
         let counted_bytes = if period.had_alarm { size.used_bytes } else { size.put_bytes };
+        let full_bytes = period.settings.share(if period.had_alarm { 90 } else { 95 });
         let taken = period.compacted.max(0) + 1..=revision;
         taken.filter(|taken| self.is_mass_deletion(period, *taken)).all(|deletion| {
             let freed_bytes = size.used_bytes - self.sizes.size(current, deletion - 1).used_bytes;
-            counted_bytes + self.lease_bytes_max >= period.settings.share(90) + freed_bytes
+            counted_bytes + self.lease_bytes_max >= full_bytes + freed_bytes
         })
     }
 

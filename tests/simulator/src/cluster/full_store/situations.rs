@@ -165,14 +165,18 @@ impl Run {
 
     /// The tombstones of a mistaken deletion fill the store. Neither they nor a few writes cost its values, or a backup.
     fn mistaken_deletion(&mut self) -> Result<(), Violation> {
-        let (old_percent, live_percent) = *self.rng.pick(&[(0, 53), (30, 36), (0, 92)]);
-        self.write_until(Kind::Large, |run| run.size().used_bytes >= old_percent * PERCENT)?;
+        let (old_percent, live_percent) = *self.rng.pick(&[(0, 53), (30, 36), (1, 91), (1, 95)]);
+        let old_kind = if old_percent > 1 { Kind::Large } else { Kind::Small };
+        self.write_until(old_kind, |run| run.size().used_bytes >= old_percent * PERCENT)?;
         self.grow_live_data(live_percent)?;
         let leader = self.leader()?;
         let store = self.full_store.as_mut().expect("the scenario has a full store");
         store.load.begin_backup(leader, &self.machines[leader], true);
         let before_deletion = self.traffic.checker.history().model().revision();
         self.delete_ballast()?;
+        // Little live data is left, so no write may fail, whichever member gets it.
+        let refusals = self.traffic.no_space_total;
+        self.store().promise.renew(refusals);
         self.run_for(BACKUP_DELAY_US + COMPACTION_US)?;
         self.demand(!self.has_compacted(), "a deletion starts no compaction")?;
         self.demand(self.load().has_backup(), "a deletion ends no backup")?;
@@ -180,6 +184,10 @@ impl Run {
 
         // The old history may go meanwhile.
         self.write_until(Kind::Large, |run| run.size().put_bytes >= 80 * PERCENT)?;
+        let revision = self.traffic.checker.history().model().revision();
+        self.write_until(Kind::Paced, |run| {
+            run.traffic.checker.history().model().revision() >= revision + 3
+        })?;
         self.run_for(COMPACTION_US)?;
         let is_kept = self.promise().compacted() <= before_deletion;
         self.demand(is_kept, "a mass deletion stays until writes need its space")?;
