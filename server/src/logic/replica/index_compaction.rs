@@ -56,8 +56,10 @@ pub(super) struct IndexCompactor {
     known_compaction: Option<i64>,
     /// The least bytes of the index since a compaction began to wait for its readers.
     held_bytes_min: Option<u64>,
-    /// This module has told the flusher that writes depend on it.
+    /// Writes depend on the running compaction.
     is_hurrying: bool,
+    /// The next turn examines the index. Far from its capacity, only the turn after a tick does, so writes cost nothing here.
+    is_look_due: bool,
     /// The applied index at which writes began to wait for a state transfer.
     stalled_at_index: Option<u64>,
 }
@@ -65,6 +67,16 @@ pub(super) struct IndexCompactor {
 impl IndexCompactor {
     pub(super) fn has_work(&self) -> bool {
         self.search.is_some()
+    }
+
+    pub(super) fn is_hurrying(&self) -> bool {
+        self.is_hurrying
+    }
+
+    /// Returns whether the index is large enough for a compaction, should it have the history.
+    fn is_nearly_full(&self, index: Footprint) -> bool {
+        self.pressure
+            .is_some_and(|pressure| pressure.capacities.for_compactions.free_bytes(index) == 0)
     }
 
     /// Does one step of a leader's search. Returns the revision to compact once it is found.
@@ -112,7 +124,7 @@ impl Replica {
     /// Returns the compaction that this member has proposed for lack of memory, once it is applied.
     pub(crate) fn take_index_compaction(&mut self) -> Option<IndexCompaction> {
         let view = &self.view;
-        let compactor = &mut self.space.alarm.index_compactor;
+        let compactor = &mut self.space.index;
         let applied = compactor.proposed.take_if(|own| own.revision <= view.compact_revision())?;
         compactor.lost_tick = 0;
         Some(applied)
@@ -121,16 +133,19 @@ impl Replica {
     /// Does the next step towards free memory, if the index is nearly full.
     pub(super) fn compact_index_early(&mut self) {
         // A compaction begins only when its schedule is durable, and frees its last memory when its deletions are.
-        if self.space.alarm.index_compactor.is_hurrying
-            && self.view.read().compaction_awaits_flush()
-        {
+        if self.space.index.is_hurrying && self.view.read().compaction_awaits_flush() {
             self.flushing.request();
+        }
+
+        if !self.space.index.is_look_due {
+            return;
         }
 
         // Only a leader that has applied the whole log knows the history, and which puts are new.
         let leads = self.leading_term().is_some() && self.consensus.can_propose();
         let fill = leads.then(|| self.index_fill()).filter(|fill| fill.may_compact);
-        let compactor = &mut self.space.alarm.index_compactor;
+        let compactor = &mut self.space.index;
+        compactor.is_look_due = fill.is_some_and(|fill| compactor.is_nearly_full(fill.footprint));
         let Some(fill) = fill.filter(|_| self.now_tick >= compactor.lost_tick) else {
             compactor.search = None;
             compactor.settled_puts = None;
@@ -149,8 +164,9 @@ impl Replica {
         let capacity = pressure.capacities.for_writes;
         let compact_revision = self.view.compact_revision();
         let index_bytes = self.view.read().index().footprint().bytes;
-        let compactor = &mut self.space.alarm.index_compactor;
+        let compactor = &mut self.space.index;
         compactor.pressure = Some(pressure);
+        compactor.is_look_due = true;
 
         // The entry of an early compaction looks like any other, so each member goes by the size of its index.
         let known = compactor.known_compaction.replace(compact_revision);
@@ -161,13 +177,11 @@ impl Replica {
         }
 
         let is_hurrying = is_compacting && capacity.needs_compaction(footprint);
-        // Early compaction for the quota sets this flag at each tick too, so clear it only once.
-        if std::mem::replace(&mut compactor.is_hurrying, is_hurrying) || is_hurrying {
-            self.view.set_needs_space(is_hurrying);
-        }
+        compactor.is_hurrying = is_hurrying;
         let is_held = is_compacting && !self.view.compaction_runnable();
         let held_bytes_min = compactor.held_bytes_min.unwrap_or(u64::MAX).min(index_bytes);
         compactor.held_bytes_min = is_held.then_some(held_bytes_min);
+        self.publish_needs_space();
         let is_awaited = is_hurrying && pressure.is_awaited;
         if is_awaited {
             self.view.make_compaction_urgent();
@@ -187,18 +201,18 @@ impl Replica {
     /// refuses, because the compact revision never falls.
     fn limit_transfers_for_memory(&mut self, is_awaited: bool) {
         if !is_awaited || !self.view.is_compaction_held_by_transfer() {
-            self.space.alarm.index_compactor.stalled_at_index = None;
+            self.space.index.stalled_at_index = None;
             return;
         }
         let applied_index = self.applied_index();
-        match self.space.alarm.index_compactor.stalled_at_index {
+        match self.space.index.stalled_at_index {
             _ if !self.consensus.is_leader() => self.view.expire_transfers(),
             Some(stalled_at_index) if applied_index > stalled_at_index => {
                 self.view.expire_transfers()
             }
             Some(_) => {}
             None => {
-                self.space.alarm.index_compactor.stalled_at_index = Some(applied_index);
+                self.space.index.stalled_at_index = Some(applied_index);
                 self.pending
                     .proposals
                     .add_internal(internal::compact(self.view.compact_revision()));

@@ -363,7 +363,7 @@ impl Replica {
         let can_apply = !self.progress.is_idle() && !self.is_apply_paused();
         let can_free_memory = self.view.compaction_runnable()
             || self.view.is_evictable()
-            || self.space.alarm.index_compactor.has_work();
+            || self.space.index.has_work();
         let has_early_work = self.space.early.as_ref().is_some_and(EarlyCompactor::has_work);
         can_apply || self.leases.has_work() || can_free_memory || has_early_work
     }

@@ -16,7 +16,6 @@ use bytes::Bytes;
 
 use super::Replica;
 use super::event::{Effect, Reply, RequestError, RequestId};
-use super::index_compaction::IndexCompactor;
 use crate::logic::state_machine::{
     Alarm, AlarmAction, AlarmKind, Command, Raiser, Request, StateMachine, internal,
 };
@@ -46,8 +45,6 @@ pub(super) struct NoSpaceAlarm {
     next_proposal_tick: u64,
     /// Refused writes with the ticks at which they time out, ascending.
     refused: Vec<(RequestId, u64)>,
-    /// A full key index raises no alarm, but it needs compactions too.
-    pub(super) index_compactor: IndexCompactor,
 }
 
 impl NoSpaceAlarm {
@@ -66,7 +63,6 @@ impl NoSpaceAlarm {
             disk_is_low: false,
             next_proposal_tick: 0,
             refused: Vec::new(),
-            index_compactor: IndexCompactor::default(),
         }
     }
 
@@ -179,7 +175,8 @@ mod tests {
 
     #[test]
     fn waiting_refusals_are_limited() {
-        let (mut space, mut effects) = (NoSpaceAlarm::new(1, None, false), Vec::new());
+        let mut space = NoSpaceAlarm::new(1, None, false);
+        let mut effects = Vec::new();
         for id in 0..REFUSED_MAX as u64 + 3 {
             space.refuse((RequestId(id), 5), &mut effects);
         }

@@ -6,6 +6,7 @@ use super::early_compaction::{
     AppliedCommand, CommandKind, EarlyCompaction, EarlyCompactor, Facts, LastCompaction,
     RaisedAlarms, Sign, SpaceAction, StoreBytes,
 };
+use super::index_compaction::IndexCompactor;
 use super::no_space::NoSpaceAlarm;
 use super::room::{Room, SpaceLimits};
 use super::{AutoCompaction, Config, Replica};
@@ -27,12 +28,15 @@ pub enum CompactWhenFull {
     Always,
 }
 
-/// The state by which a replica keeps its store within the quota.
+/// The state by which a replica keeps its store within the quota, and its key index within the memory limit.
 pub(super) struct StoreSpace {
     pub(super) quota: BackendQuota,
     pub(super) alarm: NoSpaceAlarm,
     /// `None` without a quota, or if the settings forbid early compaction.
     pub(super) early: Option<EarlyCompactor>,
+    pub(super) index: IndexCompactor,
+    /// The last [`SpaceAction::NeedSpace`].
+    quota_needs_space: bool,
 }
 
 impl StoreSpace {
@@ -42,6 +46,8 @@ impl StoreSpace {
             quota: BackendQuota::new(id, NO_QUOTA),
             alarm: NoSpaceAlarm::new(id, config.disarm_below_bytes, config.disarms_unknown_alarms),
             early: None,
+            index: IndexCompactor::default(),
+            quota_needs_space: false,
         }
     }
 }
@@ -101,18 +107,22 @@ impl Replica {
 
     /// Advances the time for which writes have lacked room. `has_waiting_writes` is about the clients of this member.
     pub(crate) fn tick_room(&mut self, has_waiting_writes: bool) {
-        let (Some(facts), Some(early)) = (self.space_facts(), &mut self.space.early) else {
-            return;
-        };
+        let Some(facts) = self.space_facts() else { return };
+        let Some(early) = &mut self.space.early else { return };
         let actions = early.tick(&facts, has_waiting_writes);
         self.perform_space_actions(actions);
+        self.publish_needs_space();
+    }
+
+    /// Tells the flusher whether writes depend on its work, for the quota or for the memory.
+    pub(super) fn publish_needs_space(&self) {
+        self.view.set_needs_space(self.space.quota_needs_space || self.space.index.is_hurrying());
     }
 
     /// Does the next step towards free space, if the store is nearly full.
     pub(super) fn compact_early(&mut self) {
-        let (Some(facts), Some(early)) = (self.space_facts(), &mut self.space.early) else {
-            return;
-        };
+        let Some(facts) = self.space_facts() else { return };
+        let Some(early) = &mut self.space.early else { return };
         let mut actions = early.observe(&facts);
         let keys = self.view.read();
         actions.extend(early.advance(&facts, &keys));
@@ -229,7 +239,7 @@ impl Replica {
                 // The compact revision never falls, so apply refuses this revision whenever the entry arrives.
                 SpaceAction::Show(Sign::Delayed) => propose(self.view.compact_revision()),
                 SpaceAction::Show(Sign::HeldByTransfer) => propose(HELD_BY_TRANSFER_REVISION),
-                SpaceAction::NeedSpace(needs_space) => self.view.set_needs_space(needs_space),
+                SpaceAction::NeedSpace(needs_space) => self.space.quota_needs_space = needs_space,
                 SpaceAction::HurryClients => {
                     self.view.make_compaction_urgent();
                     self.view.shorten_watchers_delay();
