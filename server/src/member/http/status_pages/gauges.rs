@@ -6,7 +6,9 @@ use crate::member::runtime::handle::Handle;
 use crate::telemetry::{self, IntCounter, Metrics};
 
 pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
-    let (status, raft, space) = (handle.status(), &metrics.raft, &metrics.space);
+    let status = handle.status();
+    let raft = &metrics.raft;
+    let space = &metrics.space;
     let member_id = status.member_id.load(Relaxed);
     let leader_id = status.raft.leader_id.load(Relaxed);
     raft.has_leader.set((leader_id != 0).into());
@@ -74,7 +76,8 @@ pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
 }
 
 fn refresh_leases(metrics: &Metrics, handle: &Handle) {
-    let (lease, counts) = (&metrics.lease, &handle.status().leases);
+    let lease = &metrics.lease;
+    let counts = &handle.status().leases;
     raise(&lease.granted, counts.granted.load(Relaxed));
     raise(&lease.revoked, counts.revoked.load(Relaxed));
     raise(&lease.renewed, counts.renewed.load(Relaxed));

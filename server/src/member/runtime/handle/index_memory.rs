@@ -165,8 +165,11 @@ impl State {
         let has_room = capacity.free_bytes(footprint) >= capacity.0 / 100;
         if self.has_warned && has_room {
             self.has_warned = false;
-            let (index_bytes, capacity_bytes) = (footprint.bytes, capacity.0);
-            tracing::info!(index_bytes, capacity_bytes, "the key index has enough memory again");
+            tracing::info!(
+                index_bytes = footprint.bytes,
+                capacity_bytes = capacity.0,
+                "the key index has enough memory again"
+            );
         }
     }
 }

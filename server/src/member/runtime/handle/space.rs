@@ -38,7 +38,7 @@ pub(super) struct SharedRoom {
     early_compactions: AtomicU64,
 }
 
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 struct State {
     room: Option<Room>,
     /// The bytes that the large writes in Raft may add. The size of the store does not have them yet.
@@ -181,12 +181,10 @@ impl Handle {
         let mut led_ms = shared.state.lock().clock_ms;
         loop {
             let changed = shared.changed.notified();
-            let (ruling, has_alarm, clock_ms, stalled_ms) = {
-                let state = shared.state.lock();
-                let has_alarm = state.room.is_some_and(|room| room.has_alarm);
-                (state.judge(write_bytes), has_alarm, state.clock_ms, state.stalled_ms)
-            };
-            match ruling {
+            let state = *shared.state.lock();
+            let State { room, clock_ms, stalled_ms, .. } = state;
+            let has_alarm = room.is_some_and(|room| room.has_alarm);
+            match state.judge(write_bytes) {
                 Ruling::Admit => return Ok(()),
                 Ruling::Refuse if has_alarm => return Err(RequestError::NoSpace),
                 Ruling::Refuse if has_caught_up => return Err(self.refuse_for_quota().await),
