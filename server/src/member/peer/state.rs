@@ -247,6 +247,11 @@ struct Misfit {
 }
 
 impl Misfit {
+    /// Returns how long a misfit lasts whose transfer has taken `transfer`.
+    fn pause_after(transfer: Duration) -> Duration {
+        MISFIT_PAUSE_MAX.min(MISFIT_PAUSE_FACTOR * transfer)
+    }
+
     /// Returns whether a state of `size_bytes` would fail in the same way.
     fn would_repeat(&self, size_bytes: u64, free_bytes: u64, now: Instant) -> bool {
         let has_shrunk = size_bytes < self.size_bytes - self.size_bytes / MISFIT_SHRINK_SHARE;
@@ -301,8 +306,7 @@ impl Receiver {
         let fits_plain = free_bytes >= head.size_bytes.saturating_add(space.low_bytes());
         let refusal = stored.clone().err().filter(|status| is_lack_of_space(status) && !fits_plain);
         *misfit = refusal.map(|refusal| {
-            let until =
-                Instant::now() + MISFIT_PAUSE_MAX.min(MISFIT_PAUSE_FACTOR * began.elapsed());
+            let until = Instant::now() + Misfit::pause_after(began.elapsed());
             Misfit { size_bytes: head.size_bytes, free_bytes, until, refusal }
         });
         stored.inspect_err(|status| {
@@ -498,5 +502,11 @@ mod tests {
         assert!(!misfit.would_repeat(900, 500, now), "keys were deleted");
         assert!(!misfit.would_repeat(1000, 2 << 20, now), "the disk was enlarged");
         assert!(!misfit.would_repeat(1000, 500, until));
+    }
+
+    #[test]
+    fn refusal_lasts_ten_times_its_transfer_but_at_most_five_minutes() {
+        let pause_s = |transfer_s| Misfit::pause_after(Duration::from_secs(transfer_s)).as_secs();
+        assert_eq!([1, 29, 30, 31, 7200].map(pause_s), [10, 290, 300, 300, 300]);
     }
 }
