@@ -1,5 +1,6 @@
 //! Starts from an index file that compactions have passed.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
@@ -47,4 +48,49 @@ fn lost_increment_revives_no_key() -> Outcome {
     restart_after(|files| fs::remove_file(&files[0]))?;
     restart_after(|files| fs::copy(&files[0], &files[1]).map(drop))?;
     restart_after(|files| fs::write(&files[2], "torn")).map(drop)
+}
+
+/// A compaction below the revision of the index file needs no new file, so that file keeps rows that the store has lost.
+#[test]
+fn start_drops_the_rows_of_a_compaction_after_its_index_file() -> Outcome {
+    let mut cluster = Cluster::start_direct(&quorate(), 1)?;
+    let client = Client::open(&cluster[0].url())?;
+    let first = client.put("kept", "v")?;
+    for round in 1..=5 {
+        (0..4).try_for_each(|key| client.put(&format!("key{key}"), vec![0; round]).map(drop))?;
+        client.delete(&format!("key{}", round % 4))?;
+    }
+    // The compaction keeps the tombstone of its own revision, and drops the older ones.
+    let compacted = client.put("key0", "later")? - 1;
+    client.delete("key2")?;
+    client.compact(first, true)?;
+    let index_files = |cluster: &Cluster| -> anyhow::Result<BTreeSet<PathBuf>> {
+        let files = fs::read_dir(cluster[0].data_dir().join("member/index"))?;
+        Ok(files.flatten().map(|file| file.path()).collect())
+    };
+    let files_before = index_files(&cluster)?;
+    client.compact(compacted, true)?;
+
+    let state = |cluster: &Cluster| -> anyhow::Result<_> {
+        let client = Client::open(&cluster[0].url())?;
+        let keys = [client.all(compacted)?, client.all(0)?];
+        let status = cluster.status(0)?;
+        Ok((keys, client.hash(0)?.hash, status.db_size, status.db_size_in_use))
+    };
+    let expected = state(&cluster)?;
+    cluster.kill(0)?;
+    assert_eq!(index_files(&cluster)?, files_before);
+    cluster.restart(0)?;
+    ensure_start_read_no_rows(&cluster[0])?;
+    assert_eq!(state(&cluster)?, expected);
+
+    // A start without an index file counts the rows, so it notices any that the next compaction has missed or counted twice.
+    let client = Client::open(&cluster[0].url())?;
+    client.compact(client.put("key1", "last")?, true)?;
+    let size_bytes = cluster.status(0)?.db_size_in_use;
+    cluster.kill(0)?;
+    index_files(&cluster)?.iter().try_for_each(fs::remove_file)?;
+    cluster.restart(0)?;
+    assert_eq!(cluster.status(0)?.db_size_in_use, size_bytes);
+    Ok(())
 }
