@@ -1,6 +1,6 @@
 //! Keys that fill the key index long before they fill the quota.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -22,6 +22,7 @@ const LIMIT_BYTES: u64 = 64 << 20;
 const PUTS_PER_TXN: u64 = 128;
 const WRITERS: u64 = 8;
 const DEADLINE: Duration = Duration::from_secs(180);
+const TOO_MANY: &str = "etcdserver: too many requests";
 const COMPACTS: &str = "--quorate-compact-when-full";
 
 /// The keys of a flood.
@@ -54,11 +55,23 @@ impl Flood {
         TxnRequest { success, ..Default::default() }
     }
 
+    /// Sends one transaction. Like a real client, it repeats a write that has lost its room to others for too long.
+    async fn send(self, client: &Client, first: u64) -> Result<(), Status> {
+        let deadline = Instant::now() + DEADLINE;
+        loop {
+            match client.kv().txn(self.txn(first)).await {
+                // The member has held the write back before this response, so the client needs no pause of its own.
+                Err(status) if status.message() == TOO_MANY && Instant::now() < deadline => {}
+                result => return result.map(drop),
+            }
+        }
+    }
+
     /// Sends `puts`, and ends at the first error.
     fn run(self, client: &Client, puts: u64) -> Result<(), Status> {
         let write = async |writer| {
             for number in (writer..puts / PUTS_PER_TXN).step_by(WRITERS as usize) {
-                client.kv().txn(self.txn(number * PUTS_PER_TXN)).await?;
+                self.send(client, number * PUTS_PER_TXN).await?;
             }
             Ok(())
         };
