@@ -14,6 +14,7 @@ use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::disk::Disk;
 use quorate_harness::process::{Ports, START_DEADLINE, Server};
 use quorate_proto::etcdserverpb::{MemberAddRequest, RangeRequest};
+use quorate_proto::jobs::DATA_BYTES_MAX_VARIABLE;
 use tempfile::TempDir;
 
 use crate::archive::fixture::{Fixture, assert_fails, eventually};
@@ -171,4 +172,27 @@ fn follower_catches_up_on_an_equal_disk() -> Outcome {
     cluster.restart(2)?;
     ensure!(cluster[2].log().contains("receiving a state snapshot"), "{}", cluster[2].log());
     assert_same_keys(&cluster[0], &cluster[2])
+}
+
+#[test]
+fn job_refuses_a_restore_that_leaves_no_room_for_writes() -> Outcome {
+    // Free space is low below 32 MiB.
+    let Some(disk) = Disk::mount(128)? else { return Ok(()) };
+    disk.leave_free(SEGMENT_MIB + 36)?;
+    let mut source = filled(8, &noise(VALUE_BYTES))?;
+    save(&source, "saved.db")?;
+    source.archive = source.path("saved.db").display().to_string();
+    let data_dir = disk.root.join("data");
+    let job = || {
+        let mut restore = source.restore_command(&data_dir, NO_PEER, &[]);
+        restore.env(DATA_BYTES_MAX_VARIABLE, "2000000000").env("TMPDIR", source.server.folder());
+        restore
+    };
+    assert_fails(&mut job(), &["needs about", "enlarge the disk"])?;
+
+    let mut by_hand = source.restore_command(&data_dir, NO_PEER, &[]);
+    succeed(&mut by_hand)?;
+    std::fs::remove_dir_all(&data_dir)?;
+    std::fs::remove_file(disk.filler())?;
+    succeed(&mut job()).map(drop)
 }

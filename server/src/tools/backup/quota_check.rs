@@ -1,4 +1,4 @@
-//! Refuses a backup whose data would exceed the quota of the restored member.
+//! Refuses a backup whose data would exceed the quota of the restored member, or leave its disk without room for writes.
 //!
 //! The Kubernetes operator cannot read a backup, so it does not know how large a volume a restore needs. It therefore
 //! tells the Job how much data the quota of its volume allows. If the Job refuses the backup and reports its size, the
@@ -9,12 +9,16 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
+use std::path::Path;
 
 use bytes::Bytes;
 
+use super::location::LocalFile;
 use super::restore::{BackupRestoreError, RestoreOptions, revision_of};
 use crate::logic::mvcc::{Revision, Row, RowKey, key_of_row};
 use crate::storage::backup::{Image, ImageError};
+use crate::storage::fs::SharedFs;
+use crate::storage::state::ReceiveError;
 
 impl RestoreOptions {
     /// `data_bytes` are the bytes that the member's quota will count.
@@ -31,6 +35,35 @@ impl RestoreOptions {
     pub(super) fn admit_rows(self, rows: u64, stored_bytes: u64) -> Result<(), BackupRestoreError> {
         let empty = Row { key: RowKey::new(Revision::new(1, 0), false), stored: Bytes::new() };
         self.admit_data(stored_bytes + rows * empty.cost_bytes())
+    }
+
+    /// Runs `write`, and fails if free space is low afterwards, because the member would raise NOSPACE as soon as it leads.
+    ///
+    /// A person may want such a member in order to read it, so only the operator's Job is refused.
+    pub(super) fn sparing_reserve<T>(
+        self,
+        fs: &SharedFs,
+        data_dir: &Path,
+        write: impl FnOnce() -> Result<T, BackupRestoreError>,
+    ) -> Result<T, BackupRestoreError> {
+        // The Job downloads to the member's volume only if that is ample, and the download keeps its space until the end.
+        let has_download = data_dir.starts_with(LocalFile::scratch_directory());
+        if self.data_bytes_max.is_none() || has_download {
+            return write();
+        }
+        let measure = || {
+            let failed = |fault| ReceiveError::Failed { path: data_dir.to_owned(), fault };
+            fs.free_space(data_dir).map_err(|error| failed(error.into()))
+        };
+        let free_bytes = measure()?.free_bytes;
+        let written = write()?;
+        let left = measure()?;
+        if left.is_low() {
+            let needed_bytes = free_bytes.saturating_sub(left.free_bytes) + left.low_bytes();
+            let path = data_dir.to_owned();
+            return Err(ReceiveError::NoSpace { path, needed_bytes, free_bytes }.into());
+        }
+        Ok(written)
     }
 
     /// `keeps_history` is false if the member compacts all history as it starts.

@@ -180,6 +180,7 @@ fn restore_if(
         setup,
         options.admit(read_users(image)?)?,
         contents.extent,
+        options,
         |receiver, checksum| {
             let rows = contents.fill(receiver, checksum, &mut progress)?;
             confirm()?;
@@ -206,7 +207,7 @@ pub(crate) fn restore_nothing(
         size_bytes: 0,
         compression: options.compression,
     };
-    create_member(setup, AuthStore::default(), extent.bumped(options), |_, _| Ok(0))
+    create_member(setup, AuthStore::default(), extent.bumped(options), options, |_, _| Ok(0))
 }
 
 /// Refuses a data directory that has a member.
@@ -223,6 +224,7 @@ pub(super) fn create_member(
     setup: &Setup,
     users: AuthStore,
     extent: Extent,
+    options: RestoreOptions,
     fill: impl FnOnce(&mut StateReceiver, &mut Checksum) -> Result<u64, BackupRestoreError>,
 ) -> Result<Restored, BackupRestoreError> {
     let (fs, wal_dir) = (setup.fs.clone(), setup.wal_dir.as_deref());
@@ -249,7 +251,9 @@ pub(super) fn create_member(
     }
     let write = || {
         write_log(setup, &data_dir, &inventory)?;
-        extent.write(&fs, (&data_dir, &identity), &inventory, fill)
+        options.sparing_reserve(&fs, data_dir.path(), || {
+            extent.write(&fs, (&data_dir, &identity), &inventory, fill)
+        })
     };
     let (restored, description) = match write() {
         Ok(written) => written,

@@ -54,7 +54,7 @@ impl Point<'_> {
         let writing = blocking(move || {
             // Check again, because a member may have been created here during the first pass, which can take long.
             check_empty(&setup)?;
-            create_member(&setup, users, extent.bumped(options), |receiver, checksum| {
+            create_member(&setup, users, extent.bumped(options), options, |receiver, checksum| {
                 write_leases(&leases, receiver, checksum)?;
                 match write_rows(&mut parts, receiver, checksum)? {
                     // If the reader fails, the channel closes as it does after the last row. Only the count tells the
