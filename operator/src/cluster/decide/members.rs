@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
-use super::evidence::is_data_gone;
+use super::evidence::{evictions_max, is_data_gone};
 use super::growth::{self, GrowthOrder};
 use super::release::admit;
 use super::replacement::{self, Turn};
@@ -572,9 +572,13 @@ impl Planner<'_> {
         // A ready pod is normally evicted, so that the PodDisruptionBudget also counts concurrent node drains. The
         // operator deletes the pod directly where the budget would refuse forever:
         // - With two pods, the budget allows no eviction, so no drain can race with the deletion.
+        // - The same holds from the start of a scale-down to fewer than three, which an old release holds back.
         // - In a copy, or in a cluster that has not formed, the other pods never become ready.
         let has_formed = self.observed.cluster_id.is_some() || self.observed.has_data();
-        let evicts = self.set.replicas != 2 && self.observed.copied_from.is_none() && has_formed;
+        let stays_closed = self.set.replicas == 2
+            || self.observed.risks.old_tag.is_some()
+                && evictions_max(self.set.replicas, self.desired.replicas) == 0;
+        let evicts = !stays_closed && self.observed.copied_from.is_none() && has_formed;
         Step::RestartPod { ordinal, uid: pod.uid.clone(), is_ready: pod.is_ready && evicts }
     }
 
