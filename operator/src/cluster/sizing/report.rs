@@ -228,8 +228,13 @@ impl<'a> Volumes<'a> {
             _ => format!("storage.maxSize {max_size} allows no more; raise that size"),
         };
         let quota = quantity(quota_bytes / MIB * MIB);
+        // Restored data may have got a larger quota than its volumes allow.
+        let limit = match self.cluster.quota.bytes > quota_bytes {
+            true => format!("the {quota} that the volumes are sized for"),
+            false => format!("the quota of {quota}"),
+        };
         let message = format!(
-            "the live data takes about half of the quota of {quota} or more, and {cause}, or delete keys"
+            "the live data takes about half of {limit} or more, and {cause}, or delete keys"
         );
         is_near.then(|| Finding::yes(reason, message))
     }

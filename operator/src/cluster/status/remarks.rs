@@ -151,9 +151,10 @@ pub(crate) fn out_of_space(
     remarks: &Remarks,
 ) -> String {
     let explicit = if spec.config.quota_bytes.is_some() { "`config.quotaBytes` or " } else { "" };
+    let size = if spec.storage.max_size.is_some() { "maxSize" } else { "size" };
     let remedy = match &remarks.waiting_raise {
         Some(waiting) => format!("{waiting}; enlarge that file system, or delete keys and compact"),
-        None => format!("delete keys and compact, or raise {explicit}`storage.size`"),
+        None => format!("delete keys and compact, or raise {explicit}`storage.{size}`"),
     };
     format!(
         "members refuse puts, because the quota or a disk is used up; {remedy}; if the alarm then stays, as it does \
@@ -211,6 +212,14 @@ mod tests {
         let mut cluster = validate(&object(), Limits::default());
         cluster.quota.bytes = 2 << 30;
         assert_eq!(small_storage(&cluster, &Remarks::default()), None);
+    }
+
+    #[test]
+    fn full_cluster_that_grows_is_told_to_raise_its_limit() {
+        let mut object = object();
+        object.spec.storage.max_size = Some(object.spec.storage.size.clone());
+        let message = out_of_space(&validate(&object, Limits::default()), &Remarks::default());
+        assert!(message.contains("or raise `storage.maxSize`"), "{message}");
     }
 
     #[test]
