@@ -188,20 +188,22 @@ fn late_clients_of_the_gateway_all_get_their_response() -> Outcome {
 fn only_stopped_clients_are_closed() -> Outcome {
     let dir = tempfile::tempdir()?;
     for (server, address) in [start()?, start_on_unix_socket(&dir)?] {
-        let mut slowest = [RawClient::connect_with(&address, None, WIDE_WINDOW_BYTES)?];
-        (0..3).try_for_each(|_| slowest[0].call(RANGE, &list()).map(drop))?;
         let mut idle = RawClient::connect(&address)?;
         idle.watch(pb::WatchCreateRequest { key: "idle".into(), ..Default::default() })?;
         let mut stopped = watchers(&address, 150, 0)?;
-        Client::open(&server.url())?.put("k", value())?;
-        stopped.extend(listers(&address, 16, RANGE)?);
 
+        // From here on, this thread only reads. On a busy machine, any other work would make the slowest client a stopped one.
+        let mut slowest = [RawClient::connect_with(&address, None, WIDE_WINDOW_BYTES)?];
+        (0..3).try_for_each(|_| slowest[0].call(RANGE, &list()).map(drop))?;
         let url = server.url();
-        let working = std::thread::spawn(move || work(&url));
+        let working = std::thread::spawn(move || {
+            Client::open(&url)?.put("k", value())?;
+            stopped.extend(listers(&address, 16, RANGE)?);
+            work(&url).map(|()| stopped)
+        });
         let is_over = || working.is_finished() && server.log().contains(CLOSED);
         raw::read_until(&mut slowest, SLOWEST, |_| Ok(is_over()))?;
-        working.join().expect("the client does not panic")?;
-        drop(stopped);
+        drop(working.join().expect("the client does not panic")?);
         raw::read_all(&mut slowest, 100 * SLOW, 3 * LIST_BYTES)?;
         idle.read(usize::MAX)?;
         ensure!(!idle.is_closed());

@@ -179,8 +179,14 @@ fn take_small_responses(url: &str) -> Outcome {
 fn small_responses_pass_400_slow_listers() -> Outcome {
     const LISTERS: usize = 400;
     let server = start()?;
-    let listers = (0..LISTERS).map(|_| Consumer::list(&server, NEW_GO, RANGE));
-    let mut listers = listers.collect::<Result<Vec<_>>>()?;
+    let mut listers = Vec::new();
+    for _ in 0..LISTERS {
+        listers.push(Consumer::list(&server, NEW_GO, RANGE)?);
+        // On a busy machine, the first listers would otherwise count as stopped before the last one has connected.
+        if listers.len() % 10 == 0 {
+            listers.iter_mut().try_for_each(Consumer::poll)?;
+        }
+    }
     let count_served =
         |listers: &[Consumer]| listers.iter().filter(|lister| lister.received_bytes() > 0).count();
     consume_until(&mut listers, |listers| Ok(count_served(listers) >= 10))?;
