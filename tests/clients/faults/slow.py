@@ -3,8 +3,9 @@
 A program gets its role and the member's address as its last arguments:
 
     readers   Opens a watcher of `stopped/` that reads nothing, and slow readers of `list/` and `events/` that consume
-              32 KB a second. Prints `ready`, and keeps taking small events and gets. Succeeds once the member has
-              closed the stopped watcher. Fails if the member closes a slow reader, or if a small response is late.
+              32 KB a second. Prints `ready`, and keeps taking small events and gets. Prints `closed` once the member
+              has closed the stopped watcher, and exits half a minute later.
+              Fails if the member closes a slow reader, or if a small response is late.
     flood     Lists `list/` slowly on 400 connections, and exits only if the member closes one of them.
 """
 
@@ -13,6 +14,7 @@ import os
 import shlex
 import signal
 import sys
+import time
 from pathlib import Path
 
 from harness.members import Member, encode
@@ -25,6 +27,8 @@ EVENTS = 30
 # Each of these is more than stopped clients may keep, and together they exceed each library's window.
 STOPPED_VALUE_BYTES = 1_000_000
 STOPPED_VALUES = 8
+# The promised minute, and some time for the flood to begin on a busy machine.
+CLOSING_SECONDS_MAX = 80
 WAIT_SECONDS_MAX = 180
 IS_ISOLATED = "QUORATE_SLOW_ISOLATED"
 
@@ -34,16 +38,26 @@ def put_values(member: Member, prefix: str, count: int, value_bytes: int) -> Non
         member.call("kv/put", key=encode(f"{prefix}{number:03}"), value=encode(b"v" * value_bytes))
 
 
+def has_printed(sandbox: Sandbox, language: str, line: str) -> bool:
+    return line in sandbox.log(language).read_text().splitlines()
+
+
 def start_readers(sandbox: Sandbox, language: str, command: list[str]) -> None:
     sandbox.spawn(language, command)
-    sandbox.wait_ready(language, lambda: "ready" in sandbox.log(language).read_text().splitlines())
+    sandbox.wait_ready(language, lambda: has_printed(sandbox, language, "ready"))
+
+
+def wait_for_closing(sandbox: Sandbox, language: str, flooded_at: float) -> None:
+    seconds_left = round(flooded_at + CLOSING_SECONDS_MAX - time.monotonic())
+    claim = f"the stopped watcher of {language} is closed"
+    wait_until(claim, lambda: has_printed(sandbox, language, "closed"), seconds_left)
+    print(f"{claim} within {time.monotonic() - flooded_at:.0f} s of the flood", flush=True)
 
 
 def wait_for_success(sandbox: Sandbox, language: str) -> None:
     readers = sandbox.processes[language]
     wait_until(f"the readers of {language} have ended", lambda: readers.poll() is not None, WAIT_SECONDS_MAX)
     require(readers.returncode == 0, f"the readers of {language} have failed")
-    print(f"{language}: {sandbox.log(language).read_text().splitlines()[-1]}", flush=True)
 
 
 def run(sandbox: Sandbox, server: Path, flood: str, commands: dict[str, str]) -> None:
@@ -57,7 +71,10 @@ def run(sandbox: Sandbox, server: Path, flood: str, commands: dict[str, str]) ->
     put_values(member, "stopped/", STOPPED_VALUES, STOPPED_VALUE_BYTES)
     put_values(member, "events/", EVENTS, VALUE_BYTES)
     listers = sandbox.spawn("flood", [*shlex.split(flood), "flood", member.address])
+    flooded_at = time.monotonic()
 
+    for language in commands:
+        wait_for_closing(sandbox, language, flooded_at)
     for language in commands:
         wait_for_success(sandbox, language)
     require(listers.poll() is None, "the flood has failed")

@@ -24,9 +24,7 @@ const (
 	slowListers    = 2
 	slowWatchers   = 5
 	// After the stopped watcher is closed, the slow readers go on for longer than a pause between their steps.
-	readingTime = 20 * time.Second
-	// The promised minute, and some time for the flood to begin on a busy machine.
-	closingTimeMax = 90 * time.Second
+	readingTime = 30 * time.Second
 	// A response that queued behind the flood would take minutes.
 	smallTimeMax = 15 * time.Second
 )
@@ -52,13 +50,8 @@ func main() {
 	go takeSmallResponses(connect())
 	fmt.Println("ready")
 
-	started := time.Now()
-	ctx, cancel := context.WithTimeout(context.Background(), closingTimeMax)
-	defer cancel()
-	if !stopped.ActiveConnection().WaitForStateChange(ctx, connectivity.Ready) {
-		log.Fatalf("the stopped watcher is still connected after %v", closingTimeMax)
-	}
-	fmt.Printf("the stopped watcher was closed after %.0f s\n", time.Since(started).Seconds())
+	waitUntilClosed(stopped)
+	fmt.Println("closed")
 	time.Sleep(readingTime)
 }
 
@@ -73,9 +66,17 @@ func consume(bytes int) {
 	time.Sleep(time.Duration(bytes) * time.Second / bytesPerSecond)
 }
 
+// waitUntilClosed waits for the end of a connection on which a call has begun.
+func waitUntilClosed(client *clientv3.Client) {
+	connection := client.ActiveConnection()
+	// gRPC lets a call begin just before it reports the connection as ready.
+	connection.WaitForStateChange(context.Background(), connectivity.Connecting)
+	connection.WaitForStateChange(context.Background(), connectivity.Ready)
+}
+
 // failIfClosed ends the program once the member closes the connection. A slow reader would notice that only much later.
 func failIfClosed(client *clientv3.Client, reader string) {
-	client.ActiveConnection().WaitForStateChange(context.Background(), connectivity.Ready)
+	waitUntilClosed(client)
 	log.Fatalf("the member has closed a slow %s", reader)
 }
 

@@ -10,10 +10,8 @@ import io.grpc.ManagedChannel;
 import io.grpc.netty.NettyChannelBuilder;
 import io.grpc.stub.BlockingClientCall;
 import java.time.Duration;
-import java.time.Instant;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CountDownLatch;
-import java.util.concurrent.TimeUnit;
 
 /**
  * Slow and stopped watchers on gRPC for Java, which returns its window of 1 MiB in halves.
@@ -26,9 +24,7 @@ final class SlowReaders {
 
     private static final int SLOW_WATCHERS = 20;
     /** After the stopped watcher is closed, the others go on for longer than a pause between their steps. */
-    private static final Duration READING_TIME = Duration.ofSeconds(20);
-    /** The promised minute, and some time for the flood to begin on a busy machine. */
-    private static final long CLOSING_SECONDS_MAX = 90;
+    private static final Duration READING_TIME = Duration.ofSeconds(30);
 
     private final String endpoint;
 
@@ -52,12 +48,13 @@ final class SlowReaders {
     }
 
     private Void run() throws Exception {
-        ManagedChannel stopped = connect();
+        // A window that grew could take all events, and the member would then have no reason to close this watcher.
+        ManagedChannel stopped = channel().flowControlWindow(1 << 20).build();
         openWatch(stopped, "stopped");
         CountDownLatch closed = new CountDownLatch(1);
         stopped.notifyWhenStateChanged(ConnectivityState.READY, closed::countDown);
         for (int watcher = 0; watcher < SLOW_WATCHERS; watcher++) {
-            ManagedChannel channel = connect();
+            ManagedChannel channel = channel().build();
             var stream = openWatch(channel, "events");
             // A slow watcher would notice the end of its connection only much later.
             channel.notifyWhenStateChanged(ConnectivityState.READY, () -> {
@@ -69,18 +66,14 @@ final class SlowReaders {
         Thread.ofPlatform().start(() -> exitOnFailure(this::takeSmallResponses));
         System.out.println("ready");
 
-        Instant started = Instant.now();
-        Suite.check(
-                closed.await(CLOSING_SECONDS_MAX, TimeUnit.SECONDS),
-                "the stopped watcher is still connected");
-        Duration elapsed = Duration.between(started, Instant.now());
-        System.out.println("the stopped watcher was closed after " + elapsed.toSeconds() + " s");
+        closed.await();
+        System.out.println("closed");
         Thread.sleep(READING_TIME);
         return null;
     }
 
-    private ManagedChannel connect() {
-        return NettyChannelBuilder.forTarget(endpoint).usePlaintext().build();
+    private NettyChannelBuilder channel() {
+        return NettyChannelBuilder.forTarget(endpoint).usePlaintext();
     }
 
     /** Uses the generated stub, whose application decides when it takes the next message. */
