@@ -55,11 +55,16 @@ impl Change {
                 format!("still requests {}, which Kubernetes did not lower", quantity(from_bytes))
             }
         };
-        // A user who only reverts the mistake meets this rule, and needs no new PVC.
         let capacity = capacity_bytes(claim).filter(|bytes| *bytes >= cluster.sizes.storage_bytes);
-        let rule = capacity.filter(|_| self != Self::Raise).map(|bytes| {
-            format!("since Kubernetes 1.32, a storage.size above {} is accepted; ", quantity(bytes))
-        });
+        let rule = match self {
+            Self::Raise => Some(
+                "an expansion needs `allowVolumeExpansion: true` in the StorageClass; ".to_owned(),
+            ),
+            // A user who only reverts the mistake meets this rule, and needs no new PVC.
+            Self::Lower { .. } => capacity.map(quantity).map(|capacity| {
+                format!("since Kubernetes 1.32, a storage.size above {capacity} is accepted; ")
+            }),
+        };
         let member = claim.annotations().get(MEMBER_ANNOTATION).map_or("ID", String::as_str);
         let class = cluster.spec.storage.storage_class_name.as_ref();
         let remedy = new_claim_remedy(cluster, member, children.is_class_untried(class));
