@@ -92,7 +92,7 @@ impl DiskMonitor {
             tracing::info!(
                 data_free_bytes = space.data.free_bytes,
                 log_free_bytes = space.log.free_bytes,
-                "free space is back; if an alarm is raised, `etcdctl alarm disarm` lets the cluster accept writes again"
+                "free space is back; if a NOSPACE alarm does not end by itself, run `etcdctl alarm disarm`"
             );
         }
         Ok(space)
