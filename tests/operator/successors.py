@@ -53,8 +53,7 @@ def archived_cluster(name: str, target: Json, **spec: Any):
 
 def put_archived(name: str, color: str) -> str:
     """Writes a key, and waits until the archive has it. Returns the name of the archive."""
-    ctl(name, "put", "color", color)
-    revision = keys(name)[1]
+    revision = json.loads(ctl(name, "put", "color", color, "-w", "json"))["header"]["revision"]
 
     def archive() -> str | None:
         found = get("qbs", name).get("status", {}).get("continuous") or {}
