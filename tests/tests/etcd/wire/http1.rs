@@ -32,6 +32,12 @@ const DIFFERENCES: &[Difference] = &[
         ours: &["Content-Length"],
     },
     Difference {
+        reason: "The error is complete at once, like that of a unary call. HTTP demands the challenge with status 401.",
+        cases: &["refused stream"],
+        etcd: &["Transfer-Encoding: chunked"],
+        ours: &["Content-Length", "Www-Authenticate"],
+    },
+    Difference {
         reason: "No text page lets a browser guess its type. etcd makes an exception for this one.",
         cases: &["health"],
         etcd: &[],
