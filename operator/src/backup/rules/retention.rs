@@ -26,7 +26,7 @@ use crate::api::v1alpha1::{FormerCluster, QuorateBackup, QuorateCluster, Store};
 use crate::backup::observed::Run;
 use crate::backup::outcome::{Outcome, one_line};
 use crate::backup::plan::Action;
-use crate::backup::settings::{self, knows_archives, knows_keys};
+use crate::backup::settings::{self, knows_keys};
 use crate::backup::state::{
     archive, deletion_obstacle, has_ended, is_deleting, is_saved, is_unwanted, location,
 };
@@ -249,12 +249,6 @@ impl Pruner<'_, '_> {
         }
         let archive = archive(backup)
             .filter(|_| self.lineage.may_prune(backup, self.draft.schedule, self.former));
-        let is_old = knows_keys(&settings::image(self.cluster)) == Some(false);
-        if is_old && backup.store().encryption.is_some() && archive.is_some() {
-            let problem =
-                "its encrypted archive needs version 0.3 in image or jobs.image of the cluster";
-            return Some(problem.to_owned());
-        }
         let mut spec = self.deleting(backup, archive);
         self.draft.place(&mut spec, &backup.spec.target);
         let mut metadata = owned_by(backup, &names::deletion(backup));
@@ -274,8 +268,7 @@ impl Pruner<'_, '_> {
     /// Returns the Job that deletes a snapshot. The command itself spares the chunks that the other bases need.
     fn deleting(&self, backup: &QuorateBackup, archive: Option<&String>) -> JobSpec {
         let (image, mut args) = (settings::image(self.cluster), job::delete(location(backup)));
-        // After a rollback to version 0.1, the snapshot goes alone. That breaks no other base.
-        let Some(archive) = archive.filter(|_| knows_archives(&image) != Some(false)) else {
+        let Some(archive) = archive else {
             // This needs no key, so it also works after the key's Secret is gone.
             return job::running(self.cluster, Store::plain(&backup.spec.target), args, 0);
         };

@@ -23,6 +23,7 @@ use crate::api::keys::{
 use crate::api::v1alpha1::{ConfigSwitches, OnDelete, TlsMode};
 use crate::cluster::backend_quota;
 use crate::cluster::children::{Children, LostNode, ordinal_of, release_note};
+use crate::cluster::decide::release::NO_TAG;
 use crate::cluster::desired::Cluster;
 use crate::cluster::manifests::tls::{certificate, network_policy};
 use crate::cluster::manifests::{narrowed_client_service, services_and_budget};
@@ -275,7 +276,8 @@ fn annotations(
     if let Some(report) = observed.member(ordinal).and_then(|member| observed.report(member)) {
         annotations.push((MEMBER_ANNOTATION, Some(report.member.to_string())));
         annotations.push((TAG_ANNOTATION, pod.tag.clone()));
-        if let (Some(Some(release)), Some(tag)) = (seen.stores.releases.get(&ordinal), &pod.tag) {
+        if let Some(Some(release)) = seen.stores.releases.get(&ordinal) {
+            let tag = pod.tag.as_deref().unwrap_or(NO_TAG);
             annotations.push((RELEASE_ANNOTATION, release_note(*release, tag)));
         }
         let namespace = observed.copied_from.as_ref().unwrap_or(&cluster.namespace);

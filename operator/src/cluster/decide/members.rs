@@ -168,7 +168,7 @@ impl Planner<'_> {
     ///
     /// Any other cluster wakes with the template that worked, so that a broken image still stops at the first pod.
     fn end_full_stop(&self) -> Option<Plan> {
-        if !self.observed.changes.needs_full_stop {
+        if !self.observed.changes.needs_full_stop || self.is_template_settled() {
             return None;
         }
         if let Some(&ordinal) = self.observed.pods.keys().next() {
@@ -178,8 +178,7 @@ impl Planner<'_> {
         if !self.set.is_current {
             return Some(Plan::Wait(Wait::Controller));
         }
-        (!self.is_template_settled() && !self.desired.is_refused)
-            .then_some(Plan::Do(Step::SettleTemplate))
+        (!self.desired.is_refused).then_some(Plan::Do(Step::SettleTemplate))
     }
 
     /// Waits until the first member has formed the cluster. Then deletes the seed ConfigMap, so that a member with an

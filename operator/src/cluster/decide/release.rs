@@ -18,6 +18,9 @@ use super::wait::Wait;
 use crate::cluster::observed::Observed;
 use crate::values::{OLDEST_SUPPORTED, Version, named_release, skips, version};
 
+/// Stands for the tag of an image that only a digest names.
+pub(crate) const NO_TAG: &str = "(none)";
+
 /// The releases behind the image tags of one cluster. [`OLDEST_SUPPORTED`] stands for all later releases too.
 #[derive(Debug, Default)]
 pub(crate) struct Releases {
@@ -45,18 +48,25 @@ impl Releases {
     /// The tags on the PVCs do not count. Otherwise a member that has lost its node before an upgrade would never be
     /// replaced.
     pub(crate) fn old_tag(&self, observed: &Observed, desired: Option<&str>) -> Option<String> {
-        let of_pods = observed.pods.values().filter_map(|pod| pod.tag.as_deref());
+        let of_pods = observed.pods.values().map(|pod| pod.tag.as_deref().unwrap_or(NO_TAG));
         of_pods.chain(desired).find(|tag| self.is_old(tag)).map(str::to_owned)
     }
 
-    /// Returns whether a rolling update may be unable to take the members to one of the `next` tags.
+    /// Returns whether a rolling update may be unable to take the members to one of the `next` tags, which are those of the
+    /// templates and of the spec. An old tag counts even if it stays, because its digest or its repository may change.
     pub(crate) fn needs_full_stop(&self, observed: &Observed, next: &[String]) -> bool {
-        let is_too_far = |ran: &str, next: &str| {
-            let is_skip = version(ran).zip(version(next)).is_some_and(|(from, to)| skips(from, to));
-            ran != next && (is_skip || self.is_old(ran))
+        let claims = observed.claims.values();
+        let ran = Vec::from_iter(
+            claims.filter_map(|claim| claim.tag.as_deref().or(claim.member.map(|_| NO_TAG))),
+        );
+        // After the loss of all PVCs no pod rolls, and only the templates say which image the pods had.
+        if ran.is_empty() {
+            return next.iter().any(|tag| self.is_old(tag));
+        }
+        let is_skip = |ran: &str, next: &str| {
+            version(ran).zip(version(next)).is_some_and(|(from, to)| skips(from, to))
         };
-        let mut ran = observed.claims.values().filter_map(|claim| claim.tag.as_deref());
-        ran.any(|ran| next.iter().any(|next| is_too_far(ran, next)))
+        ran.into_iter().any(|ran| self.is_old(ran) || next.iter().any(|next| is_skip(ran, next)))
     }
 }
 

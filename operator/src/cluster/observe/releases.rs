@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::api::reasons;
 use crate::api::v1alpha1::Image;
 use crate::backup::settings;
-use crate::cluster::decide::release::Releases;
+use crate::cluster::decide::release::{NO_TAG, Releases};
 use crate::cluster::state::{JobRelease, Observation, Subject};
 use crate::values::{OLDEST_SUPPORTED, Version, named_release, tag_of, version};
 
@@ -18,18 +18,18 @@ pub(crate) fn add(subject: &Subject, own_image: &Image, seen: &mut Observation) 
     let Subject { object, children, cluster } = subject;
     let image = &cluster.spec.pods.image;
     let releases = gather(subject, own_image, seen);
-    let tag = tag_of(&image.reference());
-    let desired = tag.as_deref().filter(|_| !cluster.desired.is_refused);
+    let tag = tag_of(&image.reference()).unwrap_or_else(|| NO_TAG.to_owned());
+    let desired = (!cluster.desired.is_refused).then_some(tag.as_str());
     let observed = &mut seen.observed;
     observed.risks.old_tag = releases.old_tag(observed, desired);
-    let next = Vec::from_iter(children.template_tags().into_iter().chain([tag]).flatten());
+    let next = Vec::from_iter(children.template_tags().into_iter().flatten().chain([tag.clone()]));
     observed.changes.needs_full_stop = releases.needs_full_stop(observed, &next);
 
-    // A Job reports no release, and the members say nothing about the tags of another repository.
+    // A Job reports no release, and the members say nothing about the other tags of another repository.
     let job_image = settings::image(object);
-    let job_tag = tag_of(&job_image.reference()).unwrap_or_default();
+    let job_tag = tag_of(&job_image.reference()).unwrap_or_else(|| NO_TAG.to_owned());
     let looks_old = named_release(&job_tag) < OLDEST_SUPPORTED;
-    let is_old = match job_image.repository == image.repository {
+    let is_old = match job_image.repository == image.repository || job_tag == tag {
         true => releases.is_old(&job_tag),
         false => looks_old && job_image.reference() != own_image.reference(),
     };
@@ -48,9 +48,8 @@ fn gather(subject: &Subject, own_image: &Image, seen: &Observation) -> Releases 
     let mut reported = BTreeMap::new();
     let mut unknown = Vec::new();
     for (ordinal, release) in &seen.stores.releases {
-        let Some(tag) = seen.observed.pods.get(ordinal).and_then(|pod| pod.tag.clone()) else {
-            continue;
-        };
+        let tag = seen.observed.pods.get(ordinal).and_then(|pod| pod.tag.as_deref());
+        let tag = tag.unwrap_or(NO_TAG).to_owned();
         match *release {
             Some(release) => {
                 let lowest = reported.entry(tag).or_insert(release);
@@ -138,6 +137,16 @@ mod tests {
     }
 
     #[test]
+    fn image_without_a_tag_is_judged_by_its_members() {
+        for (release, is_old) in [((0, 5), true), (NEW, false)] {
+            let mut seen = Observation { observed: outdated(), ..Observation::default() };
+            seen.stores.releases.insert(0, Some(release));
+            add(&subject("latest", Value::Null), &Image::default(), &mut seen);
+            assert_eq!(seen.observed.risks.old_tag.is_some(), is_old);
+        }
+    }
+
+    #[test]
     fn desired_tag_counts_unless_it_is_refused_or_an_own_number() {
         let mut going_back = subject("0.7.0", Value::Null);
         assert_eq!(verdict(&going_back, "0.8.0", &[Some(NEW)]).0.as_deref(), Some("0.7.0"));
@@ -180,6 +189,7 @@ mod tests {
             ("0.9.0", json!({"tag": "0.8.0"}), JobRelease::Supported),
             ("0.9.0", json!({"tag": "latest"}), JobRelease::Supported),
             ("0.1.0", json!({"tag": "0.5.0"}), JobRelease::OwnNumbers),
+            ("0.1.0", json!({"repository": "mirror"}), JobRelease::OwnNumbers),
             ("0.1.0", json!({"repository": "other", "tag": "0.5.0"}), old()),
         ] {
             let subject = subject(running, json!({"image": image}));

@@ -101,6 +101,29 @@ fn only_a_full_stop_skips_releases() {
 }
 
 #[test]
+fn full_stop_gives_the_new_image_to_a_cluster_without_disks() {
+    let mut world = running("old:0.7.0", 1);
+    (0..3).for_each(|ordinal| world.lose_disk(ordinal));
+    eventually(&mut world);
+    world.wanted.hibernated = true;
+    steps(&mut world);
+    world.wanted.template = "new:0.9.0".to_owned();
+    world.wanted.hibernated = false;
+    assert_eq!(eventually(&mut world), Plan::Wait(Wait::AllDisksLost));
+    assert_eq!(world.observe().observed.risks.old_tag, None);
+}
+
+#[test]
+fn old_tag_that_stays_wakes_with_its_new_digest() {
+    let mut world = running("old:0.5.0", 1);
+    world.wanted.hibernated = true;
+    steps(&mut world);
+    world.wanted.template = "repinned:0.5.0".to_owned();
+    world.wanted.hibernated = false;
+    assert_eq!(turn(&mut world), Plan::Do(Step::SettleTemplate));
+}
+
+#[test]
 fn full_stop_waits_for_the_pod_on_a_lost_node() {
     let mut world = running("old:0.5.0", 1);
     world.lose_node(1);
