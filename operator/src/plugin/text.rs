@@ -63,7 +63,8 @@ pub(crate) fn size(bytes: i64) -> String {
 
 /// Aligns the cells of the rows in columns.
 pub(crate) fn table<const N: usize>(rows: &[[String; N]]) -> String {
-    let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
+    let width =
+        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let line = |row: &[String; N]| {
         let cells = row.iter().enumerate().map(|(at, cell)| format!("{cell:0$}", width(at)));
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
