@@ -5,7 +5,7 @@
 //! example, eetcd, which RabbitMQ ships, relies on all of these:
 //!
 //! - Each message begins a DATA frame. eetcd decodes only one message when a frame arrives.
-//! - The headers wait for the first message. If the headers of `Observe` are late, eetcd concludes that nobody leads.
+//! - The headers wait for the first message. If the headers of `Observe` are late, eetcd concludes that the election has no leader.
 //! - `grpc-message` keeps its spaces. eetcd compares the raw text, to find out whether its token has expired.
 //! - The trailers of a success have an empty `grpc-message`. eetcd's campaign waits for exactly these two fields.
 //!
