@@ -20,8 +20,8 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 use super::abandoned::{LOCK_KEY, PENDING, Scene, lock, unlock};
+use super::flow_control::SMALL_BUDGET;
 use super::flow_control::client::WindowClient;
-use super::flow_control::{SMALL_BUDGET, use_up_window};
 use super::slow_disk::until;
 use super::{Outcome, quorate, runtime};
 
@@ -459,7 +459,11 @@ fn client_without_window_can_still_give_up_its_puts() -> Outcome {
     let mut open = Vec::new();
     for keeps_connection in [false, true] {
         let mut client = WindowClient::connect(&address, WIDE_WINDOW_BYTES)?;
-        use_up_window(&mut client, "old")?;
+        for number in 0..15 {
+            client.put(&format!("old/{number}"), VALUE_BYTES);
+            client.write_all()?;
+        }
+        ensure!(client.window_bytes == 0, "the puts must exceed the window");
         listeners.wait_pending(|puts| puts > 0.0)?;
         if keeps_connection {
             client.cancel_all();

@@ -89,12 +89,7 @@ fn watch(client: &mut WindowClient, prev_kv: bool) -> Result<u32> {
     Ok(stream)
 }
 
-/// Sends more puts than a small window takes, to a member that applies none. Returns once the window stays closed.
-pub(crate) fn use_up_window(client: &mut WindowClient, prefix: &str) -> Outcome {
-    (0..1000).for_each(|number| client.put(&format!("{prefix}/{number}"), 16_000));
-    wait_for_closed_window(client)
-}
-
+/// Returns once a small window stays closed. Fails if the member allows more than that window.
 fn wait_for_closed_window(client: &mut WindowClient) -> Outcome {
     let mut pings = client.pongs;
     let mut closed_pings = 0;
@@ -191,7 +186,8 @@ fn window_is_closed_only_while_writes_wait() -> Outcome {
     let member = Member::start(SMALL_BUDGET)?;
     let mut client = member.connect()?;
     let hung_disk = member.server.hang_disk()?;
-    use_up_window(&mut client, "k")?;
+    (0..1000).for_each(|_| client.put("k", 16_000));
+    wait_for_closed_window(&mut client)?;
     drop(hung_disk);
     client.until("all puts", |client| client.ended == 1000)?;
     ensure!(client.succeeded == 1000);
@@ -213,13 +209,13 @@ fn unread_replies_keep_the_window_closed() -> Outcome {
     client.until("all puts", |client| client.succeeded == PUTS)
 }
 
-/// The puts have 45 MB, and fit into one window.
+/// One window takes enough of these puts to exceed the budget.
 #[test]
 fn compressed_puts_wait_instead_of_exceeding_the_budget() -> Outcome {
-    const PUTS: usize = 450;
+    const PUTS: usize = 700;
     let member = Member::start(SMALL_BUDGET / 2)?;
     let mut client = member.connect()?;
-    let value = [noise(10_000), vec![0; 90_000]].concat().into();
+    let value = [noise(10_000), vec![0; 50_000]].concat().into();
     client.put_compressed(&pb::PutRequest { key: "k".into(), value, ..Default::default() }, PUTS);
     let hung_disk = member.server.hang_disk()?;
     client.write_within(Duration::from_secs(1))?;
