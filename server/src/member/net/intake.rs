@@ -37,6 +37,8 @@ const BLOCKED_BYTES: usize = 144 << 10;
 const STEP_BYTES: usize = 8 << 10;
 /// After so many bytes, the requests of a connection run before it reads more. So a burst is not all in memory at once.
 const ROUND_BYTES_MAX: usize = 512 << 10;
+/// The same while the connection sends the events that it owes. A poll sends at least 64 KiB of them.
+const OWING_ROUND_BYTES_MAX: usize = 16 << 10;
 /// The memory of a call includes a head of this size.
 const USUAL_HEAD_BYTES: usize = 4 << 10;
 
@@ -53,6 +55,7 @@ struct State {
     is_write_blocked: bool,
     /// The bytes that hyper has read in this poll of the connection.
     round_bytes: usize,
+    round_bytes_max: usize,
     /// The last read in this poll of the connection has found the socket empty.
     has_round_drained: bool,
     /// `has_round_drained` at the end of the last poll.
@@ -107,6 +110,7 @@ impl Intake {
             base_bytes: CONNECTION_BYTES + tls_bytes,
             is_write_blocked: false,
             round_bytes: 0,
+            round_bytes_max: ROUND_BYTES_MAX,
             has_round_drained: false,
             is_drained: false,
             received_bytes: 0,
@@ -144,8 +148,11 @@ impl Intake {
         let polls = account.debtor().count_polls();
         poll_fn(|cx| {
             let end = connection.as_mut().poll(cx);
-            polls.note(cx);
             let mut state = self.0.lock();
+            let has_more_to_read = state.round_bytes > 0 && !state.has_round_drained;
+            let owes_events = polls.note(has_more_to_read, cx);
+            state.round_bytes_max =
+                if owes_events { OWING_ROUND_BYTES_MAX } else { ROUND_BYTES_MAX };
             state.round_bytes = 0;
             state.is_drained = std::mem::take(&mut state.has_round_drained);
             // hyper waits only once it has passed on all requests.
@@ -220,7 +227,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {
     ) -> Poll<io::Result<()>> {
         let Self { stream, intake } = &mut *self;
         let mut state = intake.0.lock();
-        if state.round_bytes >= ROUND_BYTES_MAX {
+        if state.round_bytes >= state.round_bytes_max {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }

@@ -17,6 +17,12 @@
 //! Tasks run in the order in which they wake, so a stream that the first poll has woken runs before the second. A stream
 //! that reads its next events from the disk holds a [`Debt`] of its own meanwhile.
 //!
+//! If the writes share the watcher's connection, two more rules apply:
+//!
+//! - While the stream keeps renewing its debt, the connection reads less in each poll than it sends.
+//! - The client's next window update may wait in the socket, behind its writes. That delay is the member's, so the debt
+//!   does not lapse before the connection has read what has arrived.
+//!
 //! A fast client that reads a long history is owed events for minutes. So the wait of a write has a limit, which grows
 //! with the writes that its connection has in progress. A lone small write never waits.
 
@@ -31,10 +37,12 @@ use tokio::sync::Notify;
 
 /// The polls of its connection after which a debt lapses.
 const POLLS_MAX: u8 = 2;
+/// The same if the connection has more to read after each of them. A flood of reads may never empty the socket.
+const READING_POLLS_MAX: u8 = 32;
 /// A write may wait a millisecond for each so many bytes of its connection's writes. So each connection can still write about
 /// 4 MB a second, or 4,000 small writes.
 const BYTES_PER_MS: usize = 4 << 10;
-const WAIT_MAX: Duration = Duration::from_millis(100);
+const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The debts of all connections of a member.
 #[derive(Default)]
@@ -52,8 +60,10 @@ struct State {
     /// The task of the connection. Without one, as in the simulator, no debt begins, because none would lapse.
     connection: Option<Waker>,
     debt: Option<Debt>,
-    /// The polls of the connection after which `debt` lapses.
-    polls_left: u8,
+    /// The polls since the last renewal of `debt`.
+    polls: u8,
+    /// The last so many of those polls have left nothing to read.
+    quiet_polls: u8,
 }
 
 /// Holds back new writes until it is dropped.
@@ -87,7 +97,8 @@ impl Debtor {
         let state = &mut *self.0.lock();
         let Some(connection) = &state.connection else { return };
         state.debt.get_or_insert_with(|| Debt::new(events));
-        state.polls_left = POLLS_MAX;
+        state.polls = 0;
+        state.quiet_polls = 0;
         // h2 does not wake the connection for a stream whose window is closed.
         connection.wake_by_ref();
     }
@@ -98,16 +109,22 @@ impl Debtor {
 }
 
 impl Polls<'_> {
-    /// Notes the end of a poll, in which the connection has written all that it could.
-    pub(super) fn note(&self, cx: &Context<'_>) {
+    /// Notes the end of a poll, in which the connection has written all that it could. Returns whether a stream is
+    /// still sending, so that the next poll should read only a little.
+    pub(super) fn note(&self, has_more_to_read: bool, cx: &Context<'_>) -> bool {
         let mut state = self.0.0.lock();
         state.connection.get_or_insert_with(|| cx.waker().clone());
-        state.polls_left = state.polls_left.saturating_sub(1);
-        if state.polls_left == 0 {
+        if state.debt.is_none() {
+            return false;
+        }
+        state.polls += 1;
+        state.quiet_polls = if has_more_to_read { 0 } else { state.quiet_polls + 1 };
+        if state.quiet_polls == POLLS_MAX || state.polls == READING_POLLS_MAX {
             state.debt = None;
         } else {
             cx.waker().wake_by_ref();
         }
+        state.polls < POLLS_MAX
     }
 }
 
@@ -141,7 +158,7 @@ mod tests {
     const FLOOD_BYTES: usize = 8 << 20;
 
     fn poll(polls: &Polls<'_>) {
-        polls.note(&Context::from_waker(Waker::noop()));
+        polls.note(false, &Context::from_waker(Waker::noop()));
     }
 
     fn would_wait(events: &OwedEvents, write_bytes: usize) -> bool {
@@ -164,6 +181,21 @@ mod tests {
         assert!((&mut write).now_or_never().is_none());
         poll(&polls);
         assert!(write.now_or_never().is_some(), "the client has not taken the last piece");
+    }
+
+    #[tokio::test]
+    async fn debt_lasts_while_a_window_update_may_be_unread() {
+        let events = Arc::default();
+        let debtor = Debtor::default();
+        let polls = debtor.count_polls();
+        poll(&polls);
+        debtor.owe(&events);
+        for number in 1..=READING_POLLS_MAX {
+            assert!(would_wait(&events, FLOOD_BYTES));
+            let is_sending = polls.note(true, &Context::from_waker(Waker::noop()));
+            assert_eq!(is_sending, number == 1);
+        }
+        assert!(!would_wait(&events, FLOOD_BYTES));
     }
 
     #[tokio::test]

@@ -16,7 +16,7 @@
 //! | any | its client, or its socket (`net::backpressure`) | the earlier writes of its connection, or its client to read | until some of those writes end |
 //! | a write under a quota | `api::quotas` | the quota's rate, or the outcome of writes near its limit | its deadline |
 //! | a write near the memory limit | `index_memory`, without any turn | the writes in flight, or a compaction | 30 s |
-//! | a write | `net::owed_events` | watch events that their clients can take now | 100 ms. A lone small write never waits |
+//! | a write | `net::owed_events` | watch events that their clients can take now | 500 ms. A lone small write never waits |
 //! | a write | `net::presence` | its connection to read a cancellation that may follow the write | 8 MiB of reading. After a half-close, a round trip |
 //! | a write | this module | its turn in the window | its deadline. Without any debt (`fair`), one write of each other connection |
 //! | a write that does not fit the quota | `space`, without any turn | an early compaction | its deadline |
