@@ -323,6 +323,17 @@ impl Account {
         self.owner.memory.0.scans.acquire(self.client(), bytes).await
     }
 
+    /// Notes that a task of the connection begins to wait for its share of the thread.
+    pub(super) fn begin_thread_wait(&self) {
+        self.owner.flags.waits_for_thread.store(true, Relaxed);
+    }
+
+    /// Notes that one such wait has ended.
+    pub(super) fn end_thread_wait(&self, others_wait: bool) {
+        self.owner.flags.has_had_thread.store(true, Relaxed);
+        self.owner.flags.waits_for_thread.store(others_wait, Relaxed);
+    }
+
     pub(super) fn note_sent(&self, bytes: usize) {
         self.owner.sent_bytes.fetch_add(bytes as u64, Relaxed);
     }

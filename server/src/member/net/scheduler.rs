@@ -198,6 +198,19 @@ impl Share {
         if self.0.is_reserve { Client { user: RESERVE_USER, ..client } } else { client }
     }
 
+    /// Tells the budget that the member, and not the client, delays the connection. The reserve sends no large responses.
+    fn begin_wait(&self) {
+        if !self.0.is_reserve {
+            self.0.account.begin_thread_wait();
+        }
+    }
+
+    fn end_wait(&self, state: &State) {
+        if !self.0.is_reserve {
+            self.0.account.end_thread_wait(!state.waiting.is_empty() || state.released.is_some());
+        }
+    }
+
     /// The tasks of an evicted connection only free their memory, which must not wait.
     fn may_run(&self, state: &State) -> bool {
         state.released.is_none() && (state.credit_ns > 0 || self.0.account.is_evicted())
@@ -234,11 +247,13 @@ impl Task {
                 // A task of tokio keeps its waker for its whole life.
                 state.waiting.push_back((number, cx.waker().clone()));
                 self.number = Some(number);
+                self.share.begin_wait();
                 Poll::Pending
             }
             Some(number) if state.released == Some(number) => {
                 state.released = None;
                 self.number = None;
+                self.share.end_wait(&state);
                 Poll::Ready(())
             }
             Some(_) => Poll::Pending,
@@ -252,6 +267,7 @@ impl Drop for Task {
         let mut state = self.share.0.state.lock();
         state.released.take_if(|number| *number == own);
         state.waiting.retain(|(number, _)| *number != own);
+        self.share.end_wait(&state);
         self.share.release_next(&mut state);
     }
 }

@@ -102,6 +102,10 @@ pub(super) struct Flags {
     pub(super) outdated_ms: AtomicU64,
     /// The member leaves the connection unread, because its writes wait.
     pub(super) is_paused: AtomicBool,
+    /// Tasks of the connection wait for their share of the thread.
+    pub(super) waits_for_thread: AtomicBool,
+    /// Such a wait has ended since the last tick.
+    pub(super) has_had_thread: AtomicBool,
 }
 
 /// Memory on one account, except for turns.
@@ -156,6 +160,15 @@ impl Connection {
     fn has_ready_bytes(&self) -> bool {
         let waits_for_window = self.held.pieces > 0 && !self.is_paused();
         waits_for_window || self.flags.has_backlog.load(Relaxed)
+    }
+
+    /// Returns whether the connection has waited for its thread ever since the last call.
+    ///
+    /// Among hundreds of busy connections, that wait can take seconds. Meanwhile the member neither writes ready bytes nor
+    /// sees new window. A client that only keeps its own tasks busy gets the thread between two ticks, and so gains no time.
+    fn take_starvation(&self) -> bool {
+        let has_had_thread = self.flags.has_had_thread.swap(false, Relaxed);
+        !has_had_thread && self.flags.waits_for_thread.load(Relaxed)
     }
 
     /// Returns whether the member does not read the connection, and so cannot see the client open its HTTP/2 windows.
@@ -261,7 +274,8 @@ impl Budget {
         let mut is_sending = false;
         for connection in self.connections.values_mut() {
             let is_ready = connection.has_ready_bytes();
-            connection.pace.observe(self.now_ms, elapsed_ms, connection.taken_bytes(), is_ready);
+            let client_ms = if connection.take_starvation() { 0 } else { elapsed_ms };
+            connection.pace.observe(self.now_ms, client_ms, connection.taken_bytes(), is_ready);
             connection.pace.refund(connection.flags.outdated_ms.swap(0, Relaxed));
             is_sending |= is_ready;
         }

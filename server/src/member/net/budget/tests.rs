@@ -77,6 +77,26 @@ fn closed_window_does_not_count_while_the_member_does_not_read() {
     }
 }
 
+#[test]
+fn wait_for_the_thread_counts_only_if_the_connection_runs_meanwhile() {
+    for has_had_thread in [false, true] {
+        let mut budget = Budget::new(16 * MIB);
+        let flags = Arc::new(Flags::default());
+        let id = budget.open(Arc::clone(&flags), oneshot::channel().0);
+        budget.change(id, Amount::default(), Amount { pieces: 1, ..Amount::default() });
+        flags.waits_for_thread.store(true, Relaxed);
+        for second in 1..=60 {
+            flags.has_had_thread.store(has_had_thread, Relaxed);
+            budget.tick(second * 1000);
+        }
+        assert_eq!(budget.connections[&id].pace.has_stopped(), has_had_thread);
+
+        flags.waits_for_thread.store(false, Relaxed);
+        stop(&mut budget, &[]);
+        assert!(budget.connections[&id].pace.has_stopped());
+    }
+}
+
 /// Each stranger pipelines tiny requests and reads nothing, and none lives long enough to count as stopped.
 #[test]
 fn sockets_that_fill_without_turns_neither_fill_the_pool_nor_displace_a_client() {
