@@ -154,6 +154,29 @@ fn watch_and_get_pass_the_waiting_writes_of_their_connection() -> Outcome {
     client.until("all events", |client| client.received(events) > (EVENTS + 300) * VALUE_BYTES)
 }
 
+/// The client's windows are wide, so only the member can delay an event. etcd has sent two thirds of them by then.
+#[test]
+fn watcher_keeps_pace_with_the_writes_of_its_own_connection() -> Outcome {
+    const VALUE_BYTES: usize = 64 << 10;
+    const OPEN_PUTS: usize = 300;
+    const PUTS: usize = 1200;
+    let member = Member::start(LARGE_BUDGET)?;
+    let mut client = member.connect()?;
+    let events = watch(&mut client, false)?;
+    let mut begun = 0;
+    client.until("all puts", |client| {
+        while begun < PUTS.min(client.ended + OPEN_PUTS) {
+            client.put("k", VALUE_BYTES);
+            begun += 1;
+        }
+        client.succeeded == PUTS
+    })?;
+    let arrived = client.received(events) / VALUE_BYTES;
+    println!("{arrived} of {PUTS} events have arrived");
+    ensure!(3 * arrived >= 2 * PUTS, "only {arrived} events have arrived");
+    Ok(())
+}
+
 /// The watcher asks for previous values, so it gets twice the bytes that the writers send.
 #[test]
 fn watcher_keeps_pace_with_writers_on_other_connections() -> Outcome {
