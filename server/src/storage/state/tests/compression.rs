@@ -162,6 +162,7 @@ fn salvage_names_the_key_of_a_corrupt_compressed_row() {
 /// Returns the rows of a store with this setting, as it would send them.
 fn sent_pods(is_on: bool, mains: Range<i64>) -> Vec<SentRow> {
     let fs = TestFs::default();
+    fs.shared().create_dir_all(Path::new("member")).unwrap();
     let mut store = open(&fs).store;
     store.set_compression(Compression::of_setting(is_on));
     store.flush(pods(mains)).unwrap();
