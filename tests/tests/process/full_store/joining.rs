@@ -57,7 +57,8 @@ impl Joining {
         percent: usize,
         bytes_per_second: u64,
     ) -> Result<Self> {
-        let program = program.with(&["--strict-reconfig-check=false"]);
+        // Compressed, the values would fit into the link's buffers, and the leader would soon have read them all.
+        let program = program.with(&["--strict-reconfig-check=false", "--quorate-compress=false"]);
         let cluster = Cluster::start_direct(&program, 3)?;
         let leader = cluster.leader()?;
         let urls = cluster.urls_from_leader()?;
@@ -131,6 +132,7 @@ fn pods_pass_a_joining_member_up_to_150_percent_and_then_cut_it_off() -> Outcome
     };
     while (leader.metric(USED)? as usize) < QUOTA_BYTES * 148 / 100 {
         ensure!(!it.leader_has_logged("state snapshot not sent"), "the transfer was cut early");
+        ensure!(!it.leader_has_logged("sent a state snapshot"), "the transfer holds no history");
         put_pods()?;
     }
     for _ in 0..QUOTA_BYTES / 10 / (10 * POD_BYTES) {
