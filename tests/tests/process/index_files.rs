@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use quorate_harness::blocking::Client;
 use quorate_harness::process::cluster::Cluster;
+use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 
 use super::snapshots::ensure_start_read_no_rows;
 use super::{Outcome, quorate};
+use crate::archive::fixture::eventually;
 
 /// Deletes keys between compactions, kills the member, and lets `damage` change the three increments.
 fn restart_after(damage: fn(&[PathBuf]) -> std::io::Result<()>) -> anyhow::Result<Cluster> {
@@ -70,6 +72,12 @@ fn start_drops_the_rows_of_a_compaction_after_its_index_file() -> Outcome {
     };
     let files_before = index_files(&cluster)?;
     client.compact(compacted, true)?;
+
+    // Only the next flush records that the compaction has finished. An entry without a row causes that flush.
+    let flushes = || cluster[0].metric("quorate_state_store_flush_duration_seconds_count");
+    let flushes_before = flushes()?;
+    client.no_space(AlarmAction::Deactivate, 7)?;
+    eventually(|| (flushes()? > flushes_before).then_some(()).context("no flush has followed"))?;
 
     let state = |cluster: &Cluster| -> anyhow::Result<_> {
         let client = Client::open(&cluster[0].url())?;
