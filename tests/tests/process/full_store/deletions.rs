@@ -67,7 +67,8 @@ fn deletion_in_a_nearly_full_store_outlasts_the_writes_that_fit() -> Outcome {
         let client = Client::open(&follower.url())?;
         let first = client.put("old", "1")?;
         client.put("old", "2")?;
-        let before_deletion = put_small_keys(&cluster[leader], live_percent)?;
+        let put_percent = |_, key| client.put(&format!("p/{key}"), vec![0; PERCENT]);
+        let before_deletion = (0..live_percent).try_fold(0, put_percent)?;
         let before = contents(follower, 0)?;
         delete_prefix(&Login::anonymous(&follower.url())?, b"p/")?;
 
