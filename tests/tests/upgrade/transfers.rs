@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use prost::Message as _;
 use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::load::connect;
@@ -176,7 +176,9 @@ fn both_versions_refuse_a_corrupt_compressed_row_and_keep_their_state() -> Outco
             "{refusal}"
         );
         let received = std::fs::read_dir(cluster[receiver].data_dir().join("member/snap"))?;
-        ensure!(received.count() == 0, "the refused state has left a file");
+        let names = received.map(|file| Ok(file?.file_name()));
+        // Every data directory has the file `db`, which keeps etcd out.
+        assert_eq!(names.collect::<anyhow::Result<Vec<_>>>()?, ["db"]);
     }
     cluster.check_running()
 }
