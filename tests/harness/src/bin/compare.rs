@@ -45,7 +45,7 @@ struct Options {
     keys: Option<u64>,
     /// Objects in the store of the rows Restore, Backup, CatchUp, List and Growth; at least 10000 [default: 300000, about 1 GB]
     ///
-    /// In the rows of Pods, the number of Pods. Each takes 30 KB with its history.
+    /// In the rows of Pods, the number of Pods. Each takes 30 KB with its history. In NodeLeases, the number of Leases, up to 130000.
     #[arg(long, value_parser = clap::value_parser!(u64).range(10_000..))]
     objects: Option<u64>,
     /// One size for all those objects, at most 30000 [default: mixed]
@@ -142,6 +142,7 @@ fn measure_rows(ours: Program, etcd: Program, options: Options) -> anyhow::Resul
     possible.retain(|group| {
         use Group::{Archive, Backup, CatchUp, Repair, Restore, Transfers};
         let is_plaintext_only = group.has_large_pods()
+            || group.is_rate()
             || matches!(group, Transfers | Restore | Backup | CatchUp | Repair | Archive);
         !(options.tls && is_plaintext_only)
     });
@@ -163,6 +164,13 @@ fn measure_rows(ours: Program, etcd: Program, options: Options) -> anyhow::Resul
             eprintln!("skipping the Kubernetes rows and Faults: {NO_KUBE_APISERVER}");
         }
         possible.retain(|group| !group.needs_kube_apiserver());
+    }
+    if let Err(missing) = locate::required("benchmark") {
+        ensure!(!options.rows.iter().any(Group::needs_benchmark), missing);
+        if options.rows.is_empty() && possible.iter().any(Group::needs_benchmark) {
+            eprintln!("skipping the Bench rows: {missing}");
+        }
+        possible.retain(|group| !group.needs_benchmark());
     }
     possible.retain(|group| !group.has_large_pods());
     let groups = if options.rows.is_empty() { possible } else { options.rows };

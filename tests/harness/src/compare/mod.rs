@@ -5,7 +5,7 @@
 //! of the ratios of its pairs ([`statistics`]).
 //!
 //! A null run compares etcd with itself. A row is valid if the ratios of its null run contain 1.0. Scenarios whose
-//! samples take minutes have no null run of their own: each etcd sample is compared with the next one of the same run.
+//! samples take minutes, and the rates, have no null run of their own: each etcd sample is compared with the next one of the same run.
 //!
 //! The most important figure is the CPU time per operation. It includes the time that the server needs afterwards to
 //! write everything to the disk. Absolute times depend on the machine, so the report shows them as notes only.
@@ -34,6 +34,7 @@ mod objects;
 pub mod page;
 mod pods;
 pub mod ranges;
+mod rates;
 pub mod reconnects;
 pub mod report;
 pub mod rewrites;
@@ -151,7 +152,9 @@ pub fn sample_alone(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<
         say(&format!("{name:?}: {}", text(&sample)));
         all.extend(sample);
     };
-    for (group, run) in FAST.iter().filter(|(group, _)| setup.groups.contains(group)) {
+    for (group, run) in
+        FAST.iter().chain(&rates::SCENARIOS).filter(|(group, _)| setup.groups.contains(group))
+    {
         report(group, run(&setup.ours, &setup.scale)?);
     }
     for (groups, _, run) in slow(&setup.scale) {
@@ -188,6 +191,12 @@ fn measure_pairs(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Vec
         if setup.groups.contains(&group) {
             measured.push(setup.fast(group, run, say)?);
         }
+    }
+    for (group, take) in rates::SCENARIOS.iter().filter(|(group, _)| setup.groups.contains(group)) {
+        let run = |programs: &[Program], scale: &Scale| {
+            programs.iter().map(|program| take(program, scale)).collect()
+        };
+        measured.push(setup.slow(vec![*group], setup.scale.pairs, run, say)?);
     }
     for (groups, pairs, run) in slow(&setup.scale) {
         let groups: Vec<Group> =

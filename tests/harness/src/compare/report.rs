@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::faults::figures::FaultRow;
 use super::rows::{Group, ROWS, Row};
 use super::statistics::Spread;
-use super::{Measured, Pair, Setup, pods};
+use super::{Measured, Pair, Setup, pods, rates};
 
 const TARGETS: [&str; 3] = ["must", "goal", "stretch"];
 /// A null run with fewer ratios is too often on one side of 1.0 by chance.
@@ -132,7 +132,7 @@ impl ReportRow {
 }
 
 fn all_rows() -> impl Iterator<Item = &'static Row> {
-    ROWS.iter().chain(&pods::rows::ROWS)
+    ROWS.iter().chain(rates::rows::ROWS.as_flattened()).chain(&pods::rows::ROWS)
 }
 
 /// Returns a figure of all pairs, or `None` if a sample lacks it.
@@ -180,6 +180,7 @@ fn conditions(measured: &Measured) -> Vec<String> {
         ours("followed_p99_us"),
         alone,
     );
+    add("NodeLeases: p99 of the watcher's lag, ms", ours("node_watcher_p99"), Some(100.0));
     for (figure, text, most) in GREEDY_TARGETS {
         add(text, ours(figure), Some(most));
     }

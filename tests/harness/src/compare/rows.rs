@@ -111,6 +111,32 @@ pub enum Group {
     PodsSustained,
     /// Time and failed updates of those Pods while the leader is killed and replaced; needs --members 3
     PodsReplacement,
+    /// etcd's `benchmark put` to the leader. This row and the following ones need --members 3
+    BenchLeaderPut,
+    /// `benchmark put` to all members
+    BenchPut,
+    /// `benchmark range`
+    BenchRange,
+    /// `benchmark range --consistency s`
+    BenchSerializable,
+    /// `benchmark stm`
+    BenchStm,
+    /// `benchmark lease-keepalive`
+    BenchKeepAlive,
+    /// `benchmark put` with one client
+    BenchLonePut,
+    /// `benchmark range` with one client
+    BenchLoneRange,
+    /// `benchmark range --stream`
+    BenchRangeStream,
+    /// `benchmark watch-latency`
+    BenchWatch,
+    /// Puts through the JSON gateway
+    GatewayPut,
+    /// Gets through the JSON gateway
+    GatewayRange,
+    /// 13,000 updates of small objects a second, with a watcher
+    NodeLeases,
 }
 
 impl Group {
@@ -123,10 +149,12 @@ impl Group {
         let of_one = |group: &Group| {
             !matches!(group, PutRate | Failover | Reconnects | Idle | PodsReplacement)
                 && !group.runs_under_kube_apiserver()
+                && !group.is_rate()
         };
+        let rates = Group::value_variants().iter().copied().filter(|group| group.is_rate());
         match members {
             1 => Group::value_variants().iter().copied().filter(of_one).collect(),
-            _ => vec![
+            _ => [
                 Put,
                 Get,
                 Update,
@@ -142,8 +170,21 @@ impl Group {
                 Faults,
                 Idle,
                 PodsReplacement,
-            ],
+            ]
+            .into_iter()
+            .chain(rates)
+            .collect(),
         }
+    }
+
+    /// These groups measure the rate of small requests on a cluster, without TLS.
+    pub fn is_rate(self) -> bool {
+        super::rates::SCENARIOS.iter().any(|(group, _)| *group == self)
+    }
+
+    /// Returns whether etcd's `benchmark` sends the load.
+    pub fn needs_benchmark(&self) -> bool {
+        (Self::BenchLeaderPut..=Self::BenchWatch).contains(self)
     }
 
     pub fn needs_kube_apiserver(&self) -> bool {

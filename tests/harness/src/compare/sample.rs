@@ -87,9 +87,28 @@ pub fn measure(
     servers: &mut impl AsMut<[Server]>,
     plan: &Plan,
 ) -> anyhow::Result<(Outcome, Usage)> {
+    used_with_flushes(servers, |servers| run_on(servers, plan))
+}
+
+/// Runs `work`, and returns what the servers used for it, including later flushes.
+pub fn used_with_flushes<S: AsMut<[Server]>, T>(
+    servers: &mut S,
+    work: impl FnOnce(&mut S) -> anyhow::Result<T>,
+) -> anyhow::Result<(T, Usage)> {
+    used_by(servers, |servers| {
+        let outcome = work(servers)?;
+        settle(servers)?;
+        Ok(outcome)
+    })
+}
+
+/// Runs `work`, and returns what the servers used meanwhile.
+pub fn used_by<S: AsMut<[Server]>, T>(
+    servers: &mut S,
+    work: impl FnOnce(&mut S) -> anyhow::Result<T>,
+) -> anyhow::Result<(T, Usage)> {
     let before = usage(servers)?;
-    let outcome = run_on(servers, plan)?;
-    settle(servers)?;
+    let outcome = work(servers)?;
     let after = usage(servers)?;
     let used = Usage {
         cpu: after.cpu.saturating_sub(before.cpu),

@@ -28,6 +28,7 @@ use tonic::transport::Channel;
 use crate::process::tls;
 
 mod failover;
+mod gateway;
 mod keys;
 mod objects;
 mod open;
@@ -38,6 +39,7 @@ mod watchers;
 mod work;
 
 pub use failover::{RetryingWriters, Written};
+pub use gateway::{GatewayPlan, run_gateway};
 pub use keys::Keys;
 pub use objects::Objects;
 pub use open::run_open;

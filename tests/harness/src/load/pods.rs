@@ -43,6 +43,9 @@ const NAMESPACES: usize = 500;
 const BUSY_CLIENTS: usize = 64;
 /// An API server has at most 200 writes in flight by default.
 const IN_FLIGHT_MAX: usize = 200;
+/// A large cluster raises that limit.
+const RAISED_IN_FLIGHT_MAX: usize = 1000;
+const BURST_INTERVAL: Duration = Duration::from_millis(1);
 /// The default timeout of a request to an API server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -90,8 +93,21 @@ pub(crate) enum Pace {
     /// An open loop with random gaps. A latency counts from the time at which the update was due, so a stall of the
     /// server counts for each update that falls due during that stall.
     PerSecond(u32),
+    /// The same for the rates of a large cluster. The updates of each [`BURST_INTERVAL`] leave together, because a
+    /// wake-up for each update would take the CPU time that the members need.
+    InBursts(u32),
     /// Each client sends its next update as soon as it has a response.
     Flood,
+}
+
+impl Pace {
+    fn clients(self) -> usize {
+        match self {
+            Self::PerSecond(_) => IN_FLIGHT_MAX,
+            Self::InBursts(_) => RAISED_IN_FLIGHT_MAX,
+            Self::Flood => BUSY_CLIENTS,
+        }
+    }
 }
 
 /// The measurements of a period with updates.
@@ -181,12 +197,17 @@ impl Pods {
         let channel = runtime.block_on(connect(url))?;
         let events = runtime.block_on(watch_all(channel.clone()))?;
         let has_ended = Arc::new(AtomicBool::new(false));
+        let scheduled = |rate, pause_min| {
+            Due::Scheduled(schedule(rate, pause_min, Arc::clone(&has_ended)).into())
+        };
         let due = match pace {
-            Pace::PerSecond(rate) => Due::Scheduled(schedule(rate, Arc::clone(&has_ended)).into()),
+            Pace::PerSecond(rate) => scheduled(rate, Duration::ZERO),
+            Pace::InBursts(rate) => scheduled(rate, BURST_INTERVAL),
             Pace::Flood => Due::Always { has_ended: Arc::clone(&has_ended) },
         };
         let result = std::thread::scope(|threads| {
-            let driving = threads.spawn(|| runtime.block_on(self.drive(channel, due, events)));
+            let driving = threads
+                .spawn(|| runtime.block_on(self.drive(channel, pace.clients(), due, events)));
             let result = work();
             has_ended.store(true, Ordering::Relaxed);
             let driven = driving.join().expect("a client does not panic");
@@ -198,14 +219,13 @@ impl Pods {
     async fn drive(
         self: &Arc<Self>,
         channel: Channel,
+        client_count: usize,
         due: Due,
         events: Streaming<WatchResponse>,
     ) -> anyhow::Result<()> {
         let (seen, mut seen_revision) = watch::channel(0);
         let watching = tokio::spawn(Arc::clone(self).record_events(events, seen));
 
-        let client_count =
-            if matches!(due, Due::Scheduled(_)) { IN_FLIGHT_MAX } else { BUSY_CLIENTS };
         let due = Arc::new(due);
         let mut clients = JoinSet::new();
         for _ in 0..client_count {
@@ -308,8 +328,12 @@ impl Due {
     }
 }
 
-/// Returns the times of a Poisson process, each as soon as it has come.
-fn schedule(per_second: u32, has_ended: Arc<AtomicBool>) -> mpsc::UnboundedReceiver<Instant> {
+/// Returns the times of a Poisson process, each as soon as it has come, but sleeps for at least `pause_min` at a time.
+fn schedule(
+    per_second: u32,
+    pause_min: Duration,
+    has_ended: Arc<AtomicBool>,
+) -> mpsc::UnboundedReceiver<Instant> {
     let (sender, times) = mpsc::unbounded_channel();
     // tokio's timers would add up to a millisecond to each latency.
     std::thread::spawn(move || {
@@ -317,7 +341,9 @@ fn schedule(per_second: u32, has_ended: Arc<AtomicBool>) -> mpsc::UnboundedRecei
         let mut due_at = Instant::now();
         while !has_ended.load(Ordering::Relaxed) && sender.send(due_at).is_ok() {
             due_at += Duration::from_secs_f64(-(1.0 - rng.f64()).ln() / f64::from(per_second));
-            std::thread::sleep(due_at.saturating_duration_since(Instant::now()));
+            if let Some(pause) = due_at.checked_duration_since(Instant::now()) {
+                std::thread::sleep(pause.max(pause_min));
+            }
         }
     });
     times

@@ -154,7 +154,7 @@ fn with_compression(program: &Program, is_on: bool) -> Program {
     program.clone().wrapped(wrapper).with(&[QUOTA_FLAG])
 }
 
-fn p99_ms(nanoseconds: &Histogram<u64>) -> f64 {
+pub(super) fn p99_ms(nanoseconds: &Histogram<u64>) -> f64 {
     nanoseconds.value_at_quantile(0.99) as f64 / 1e6
 }
 
