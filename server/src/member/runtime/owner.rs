@@ -13,6 +13,8 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant, SystemTime};
 
+use rustc_hash::FxBuildHasher;
+
 use super::borrower::{Borrower, Departure};
 use super::flusher_thread::{ABANDON_TIMEOUT, FlusherThread};
 use super::leader_log::LeaderLog;
@@ -62,7 +64,7 @@ pub struct Owner<B> {
     background: B,
     borrower: Borrower,
     /// The client requests that wait for a reply.
-    waiting: HashMap<RequestId, Waiter>,
+    waiting: HashMap<RequestId, Waiter, FxBuildHasher>,
     /// The effects that are not performed yet.
     effects: Vec<Effect>,
     published: Published,
@@ -241,7 +243,7 @@ impl<B: BackgroundWork> Owner<B> {
             tick_clock,
             background,
             borrower: Borrower::default(),
-            waiting: HashMap::new(),
+            waiting: HashMap::default(),
             effects: Vec::new(),
             published: Published::default(),
             is_stopping: false,

@@ -43,6 +43,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
+use rustc_hash::FxBuildHasher;
 use tokio::sync::oneshot;
 
 use closing::Evicted;
@@ -74,7 +75,8 @@ pub(super) struct Budget {
     clock: u64,
     /// The time of the last [`Budget::tick`].
     now_ms: u64,
-    connections: HashMap<u64, Connection>,
+    /// Each request looks its connection up many times. The IDs are our own, so the hash need not resist an attacker.
+    connections: HashMap<u64, Connection, FxBuildHasher>,
     evicted: Evicted,
 }
 

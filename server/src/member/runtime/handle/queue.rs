@@ -12,6 +12,7 @@ use std::task::{Poll, Waker};
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use rustc_hash::FxBuildHasher;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::admission::READS_MAX;
@@ -93,7 +94,7 @@ struct State {
     /// Bytes of the messages in `batch`.
     message_bytes: usize,
     /// The proposers of the requests that are proposals. [`Request`] is a released type, so it cannot hold them.
-    proposers: HashMap<RequestId, Proposer>,
+    proposers: HashMap<RequestId, Proposer, FxBuildHasher>,
     /// The peers that seem to have exited, and have sent no message since.
     exited: Vec<u64>,
     /// The owner sleeps: the next push must wake it.
