@@ -262,6 +262,10 @@ impl Handle {
         client: Client,
         cost: usize,
     ) -> Result<Permit, RequestError> {
+        // Usually the turn is free, and needs no timer.
+        if let Some(permit) = semaphore.try_acquire(cost) {
+            return Ok(permit);
+        }
         let applied_index = || self.status().raft.applied_index.load(Relaxed);
         let mut permit = pin!(semaphore.acquire(client, cost));
         loop {

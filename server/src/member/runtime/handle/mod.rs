@@ -507,7 +507,12 @@ impl Handle {
     /// Waits until a proposal of `bytes` may enter the queue.
     async fn admit(&self, bytes: usize) -> Result<OwnedSemaphorePermit, RequestError> {
         let bytes = bytes.clamp(PROPOSAL_BYTES_MIN, PROPOSAL_BYTES_MAX) as u32;
-        let permit = Arc::clone(&self.shared.admission.all_bytes).acquire_many_owned(bytes);
+        let all_bytes = || Arc::clone(&self.shared.admission.all_bytes);
+        // A write that has had its turn always fits, and needs no timer. No bytes are free while others wait.
+        if let Ok(permit) = all_bytes().try_acquire_many_owned(bytes) {
+            return Ok(permit);
+        }
+        let permit = all_bytes().acquire_many_owned(bytes);
         self.in_time(async { permit.await.map_err(|_| RequestError::Stopped) }).await
     }
 
