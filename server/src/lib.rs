@@ -45,7 +45,7 @@
 //!    - [`config`]: the settings, from flags and environment variables. Must not start anything.
 //!    - [`telemetry`]: logs and metrics. Must not use any other folder but `platform`.
 //!    - `platform`: the calls that only Linux has, and their substitutes on macOS. Must not use any other folder.
-//!    - `text`: writes bytes, sizes and numbers for people. Must not use any other folder.
+//!    - `text`: decodes text files, and writes bytes, sizes and numbers for people. Must not use any other folder.
 //!
 //! # A write
 //!

@@ -1,4 +1,4 @@
-//! Bytes, sizes, numbers and durations as text for people.
+//! Decodes the files that people write, and shows bytes, sizes, numbers and durations as text for people.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -16,6 +16,34 @@ const ESCAPES: [(char, char); 7] = [
     ('t', '\t'),
     ('v', '\u{b}'),
 ];
+
+/// The text of a file.
+pub(crate) struct Decoded {
+    /// Has U+FFFD in the place of invalid bytes. That suits a key file, whose comments may have any encoding.
+    pub(crate) lossy: String,
+    has_invalid_bytes: bool,
+}
+
+impl Decoded {
+    /// Returns the text, or an error that names the first line with invalid bytes.
+    pub(crate) fn strict(self) -> Result<String, String> {
+        if !self.has_invalid_bytes {
+            return Ok(self.lossy);
+        }
+        let valid = self.lossy.chars().take_while(|c| *c != char::REPLACEMENT_CHARACTER);
+        let line = valid.filter(|c| *c == '\n').count() + 1;
+        Err(format!("line {line} is not UTF-8; save the file as UTF-8"))
+    }
+}
+
+/// Decodes UTF-8, or the UTF-16 with a byte order mark that Windows PowerShell writes.
+///
+/// Files that were joined, as by `cat`, have further marks in the middle. So this skips a mark at the start of each line.
+pub(crate) fn decode(bytes: &[u8]) -> Decoded {
+    let (text, _, has_invalid_bytes) = encoding_rs::UTF_8.decode(bytes);
+    let lines = text.split_inclusive(['\r', '\n']).map(|line| line.trim_start_matches('\u{feff}'));
+    Decoded { lossy: lines.collect(), has_invalid_bytes }
+}
 
 /// Quotes like Go's `%q`.
 pub(crate) fn quote(bytes: &[u8]) -> String {
@@ -201,9 +229,33 @@ pub(crate) fn compact(number: f64) -> String {
     }
 }
 
+/// Returns the joined `files` in UTF-8 and in both forms of UTF-16. Each file has a byte order mark, and the line ends of
+/// Windows.
+#[cfg(test)]
+pub(crate) fn as_saved_on_windows(files: &[&str]) -> [Vec<u8>; 3] {
+    let text = format!("\u{feff}{}", files.join("\u{feff}")).replace('\n', "\r\n");
+    let utf16 = |order: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(order));
+    [text.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)]
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_marks_at_the_start_of_a_line_are_skipped() {
+        for bytes in as_saved_on_windows(&["é\n", "", "a\u{feff}b\r", "\u{fffd}"]) {
+            assert_eq!(decode(&bytes).strict().unwrap(), "é\r\na\u{feff}b\r\u{fffd}");
+        }
+    }
+
+    #[test]
+    fn invalid_bytes_are_replaced_or_refused() {
+        for bytes in [&b"a\n\xe9\n"[..], b"\xff\xfea\0\n\0\0\xd8\n\0"] {
+            assert_eq!(decode(bytes).lossy, "a\n\u{fffd}\n");
+            assert!(decode(bytes).strict().unwrap_err().starts_with("line 2 "));
+        }
+    }
 
     #[test]
     fn key_is_quoted_only_if_needed() {

@@ -377,6 +377,7 @@ fn pem_is_read_as_editors_save_it() {
     let expected = Certificate::parse_pem(text.as_bytes()).unwrap();
     assert_eq!(expected.len(), 2);
     assert!(text.starts_with(&expected[0].to_pem()));
+    let joined = text.replace("-----BEGIN", "\u{feff}-----BEGIN");
     for bytes in [
         format!("\u{feff}{}", text.replace('\n', "\r\n")).into_bytes(),
         format!("Bag Attributes\n  friendlyName: Zürich\n{text}").into_bytes(),
@@ -385,6 +386,10 @@ fn pem_is_read_as_editors_save_it() {
         text.replace("EC PRIVATE", "ECDSA PRIVATE").into_bytes(),
         text.replace("EC PRIVATE", "PRIVATE").into_bytes(),
         format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        joined.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        joined.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        joined.into_bytes(),
     ] {
         assert_eq!(Certificate::parse_pem(&bytes).unwrap(), expected);
         ClientTls::from_pem(&bytes, Some((&bytes, &bytes))).unwrap();

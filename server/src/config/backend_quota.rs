@@ -67,9 +67,9 @@ mod tests {
 
     #[test]
     fn file_takes_the_sizes_of_the_flag() {
-        let utf16 = b"\xff\xfe8\0G\0i\0\r\0\n\0";
-        for bytes in [&b"8Gi"[..], b"8589934592\n", b"\xef\xbb\xbf8Gi\r\n", b"\n 8 GiB \n\n", utf16]
-        {
+        let windows = crate::text::as_saved_on_windows(&["\n", "8Gi\n"]);
+        let plain = [&b"8Gi"[..], b"8589934592\n", b"\n 8 GiB \n\n"];
+        for bytes in plain.into_iter().chain(windows.iter().map(Vec::as_slice)) {
             assert_eq!(parse(bytes), Ok(Some(8 << 30)), "{bytes:?}");
         }
         assert_eq!(parse(b"0\n"), Ok(Some(2 << 30)));

@@ -146,26 +146,12 @@ pub(super) fn bytes_of(path: &std::path::Path) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads UTF-8, or UTF-16 with a byte order mark, as Windows PowerShell writes it.
+/// Returns the text of a file with settings.
 pub(super) fn decode(bytes: &[u8]) -> Result<String, String> {
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err("the file is larger than 1 MiB; name the YAML file with the settings".into());
     }
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16(&units).map_err(|_| "invalid UTF-16; save the file as UTF-8".to_owned())
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => match std::str::from_utf8(rest) {
-            Ok(text) => Ok(text.to_owned()),
-            Err(error) => {
-                let line = rest[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
-                Err(format!("line {line} is not UTF-8; save the file as UTF-8"))
-            }
-        },
-    }
+    crate::text::decode(bytes).strict()
 }
 
 impl Reader<'_> {

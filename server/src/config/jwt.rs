@@ -268,9 +268,8 @@ impl KeyFile {
 
     /// Returns the first PEM block that `parse` accepts. `openssl ecparam` writes another block before the key.
     fn find<T>(&self, expected: &str, parse: impl Fn(&[u8]) -> Option<T>) -> Result<T, String> {
-        let text = String::from_utf8_lossy(&self.contents);
-        let lines: Vec<&str> =
-            text.trim_start_matches('\u{feff}').split(['\r', '\n']).map(str::trim).collect();
+        let text = crate::text::decode(&self.contents).lossy;
+        let lines: Vec<&str> = text.split(['\r', '\n']).map(str::trim).collect();
         let text = lines.join("\n");
         let mut blocks = Pem::iter_from_buffer(text.as_bytes()).map_while(Result::ok);
         blocks.find_map(|block| parse(&block.contents)).ok_or_else(|| {
@@ -297,6 +296,15 @@ mod tests {
             options.insert((*option).to_owned(), path.display().to_string());
         }
         Jwt::new(&options)
+    }
+
+    fn load_key(method: &str, contents: &[u8]) -> Jwt {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, contents).unwrap();
+        let path = file.path().display().to_string();
+        let options =
+            [("sign-method".to_owned(), method.to_owned()), ("priv-key".to_owned(), path)];
+        Jwt::new(&options.into()).unwrap()
     }
 
     #[test]
@@ -343,6 +351,29 @@ mod tests {
             (load("ES256", &[key, ("pub-key", &other.cert_pem)]), "does not belong"),
         ] {
             assert!(result.as_ref().is_err_and(|error| error.contains(expected)), "{result:?}");
+        }
+    }
+
+    #[test]
+    fn key_file_is_read_in_each_encoding() {
+        let pair = issue::ca("jwt", Validity::days(1)).unwrap();
+        let claims = Claims { username: "a".into(), revision: 7, expires_s: 100 };
+        let token = load("ES256", &[("priv-key", &pair.key_pem)]).unwrap().sign(&claims).unwrap();
+        let (cert, key) = (pair.cert_pem.as_str(), pair.key_pem.as_str());
+        let latin_1 = [&b"friendlyName: Z\xfcrich\n"[..], key.as_bytes()].concat();
+        let windows = [&[key][..], &[cert, key]].map(crate::text::as_saved_on_windows).concat();
+        for bytes in windows.into_iter().chain([latin_1]) {
+            assert!(load_key("ES256", &bytes).verify(&token, 0).is_some(), "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn shared_secret_is_not_decoded() {
+        let claims = Claims { username: "a".into(), revision: 7, expires_s: 100 };
+        let token = load_key("HS256", b"secret").sign(&claims).unwrap();
+        assert!(load_key("HS256", b"secret").verify(&token, 0).is_some());
+        for bytes in crate::text::as_saved_on_windows(&["secret"]) {
+            assert_eq!(load_key("HS256", &bytes).verify(&token, 0), None);
         }
     }
 }

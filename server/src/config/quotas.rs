@@ -218,6 +218,16 @@ mod tests {
     }
 
     #[test]
+    fn joined_files_are_read_in_each_encoding() {
+        let files = ["quotas:\n- {prefix: a/, keys: 1}\n", "- {prefix: b/, keys: 2}\n"];
+        let expected = parse(&files.concat()).unwrap();
+        assert_eq!(expected.len(), 2);
+        for bytes in crate::text::as_saved_on_windows(&files) {
+            assert_eq!(quotas(&file::decode(&bytes).unwrap()).unwrap(), expected);
+        }
+    }
+
+    #[test]
     fn file_from_windows_is_read() {
         let text = "\u{feff}quotas:\r\n- prefix: b/ # shop\r\n  keys: 010\r\n  warn-only: yes\r\n\
                     - {prefix: 1.10, writtenBytesPerSecond: 2 MB/s}\r\n";

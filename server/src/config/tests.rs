@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::*;
+use crate::text::as_saved_on_windows;
 
 fn parse(line: &str) -> Result<clap::ArgMatches, clap::Error> {
     parse_args(["quorate"].into_iter().chain(line.split_whitespace()).map(Into::into))
@@ -450,9 +451,9 @@ fn file_gives_the_settings_of_its_flags() {
          --listen-peer-urls https://127.0.0.1:2 --initial-advertise-peer-urls https://127.0.0.1:2 \
          --peer-cert-file c --peer-key-file k --peer-trusted-ca-file a --peer-cert-allowed-cn x,z",
     );
-    let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
-    let utf16 = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    for bytes in [text.into(), format!("---\n{text}---\n").into(), windows.into_bytes(), utf16] {
+    let (first, second) = text.split_at(text.find("peer-transport-security").unwrap());
+    let windows = [&[text][..], &[first, second]].map(as_saved_on_windows).concat();
+    for bytes in [text.into(), format!("---\n{text}---\n").into()].into_iter().chain(windows) {
         assert_eq!(format!("{:?}", load_file(bytes, "", &[]).unwrap()), format!("{flags:?}"));
     }
     assert_eq!(load_file("", "", &[]).unwrap().notices, ["F has no settings; using the defaults"]);

@@ -395,14 +395,13 @@ fn read_request(start_dir: &Path) -> Result<StartFiles, ServerError> {
 /// Reads a file of `--start-dir`. Returns its trimmed text, and its modification time in nanoseconds.
 pub(super) fn read_file(path: &Path) -> Result<Option<(String, i128)>, ServerError> {
     let read = |file: File| {
-        let text = io::read_to_string((&file).take(FILE_BYTES_MAX)).map_err(|error| {
-            let remedy = || io::Error::new(ErrorKind::InvalidData, "save the file as UTF-8 text");
-            if error.kind() == ErrorKind::InvalidData { remedy() } else { error }
-        })?;
+        let mut bytes = Vec::new();
+        (&file).take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+        let text = crate::text::decode(&bytes).strict().map_err(io::Error::other)?;
         let metadata = file.metadata()?;
         let modified_ns =
             i128::from(metadata.mtime()) * 1_000_000_000 + i128::from(metadata.mtime_nsec());
-        Ok((text.trim_start_matches('\u{feff}').trim().to_owned(), modified_ns))
+        Ok((text.trim().to_owned(), modified_ns))
     };
     match File::open(path).and_then(read) {
         Ok(found) => Ok(Some(found)),
@@ -436,15 +435,18 @@ mod tests {
     #[test]
     fn request_is_read_as_editors_save_it() {
         let folder = tempfile::tempdir().unwrap();
-        let names_member = |text: &str| {
-            fs::write(folder.path().join("recover"), text).unwrap();
+        let names_member = |bytes: &[u8]| {
+            fs::write(folder.path().join("recover"), bytes).unwrap();
             parse(&read_request(folder.path()).unwrap().request.unwrap().0) == Some((0xab, "my c"))
         };
         for text in ["ab my c", "\u{feff}ab my c\r\n\r\n", " 00AB\tmy c ", "0xab \u{a0}my c\n"] {
-            assert!(names_member(text), "{text:?}");
+            assert!(names_member(text.as_bytes()), "{text:?}");
+        }
+        for bytes in crate::text::as_saved_on_windows(&["\n", "ab my c\n"]) {
+            assert!(names_member(&bytes), "{bytes:?}");
         }
         for text in ["", "ab", "ab\nmy c", "# ab my c", "ab my c\nab d", "171 my c", "ab my C"] {
-            assert!(!names_member(text), "{text:?}");
+            assert!(!names_member(text.as_bytes()), "{text:?}");
         }
     }
 

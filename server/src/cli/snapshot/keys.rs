@@ -82,8 +82,8 @@ pub(super) fn refuse_in_tls_flags(
 fn has_age_key(path: &Path) -> bool {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
-    // UTF-16 has a zero beside each letter.
-    bytes.retain(|byte| *byte != 0);
+    // As for PEM, only ASCII counts. So a key is found even in a file that mixes encodings.
+    bytes.retain(|byte| matches!(byte, 1..0x80));
     let text = if read.is_ok() { String::from_utf8_lossy(&bytes) } else { path.to_string_lossy() };
     let is_public = matches!(Keyring::parse(&text), Err(KeyError::Public { .. }));
     let upper = text.to_ascii_uppercase();
@@ -103,13 +103,57 @@ fn read_file(path: &Path) -> KeyFile {
     if read.map_err(|error| format!("{name}: {error}"))? as u64 == FILE_BYTES_MAX {
         return Err(format!("{name} is too large for a key file; give the output of `age-keygen`"));
     }
-    // PowerShell redirects output to a file in this encoding.
-    if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
-        return Err(format!("{name} is in UTF-16; save it as UTF-8"));
-    }
-    Keyring::parse(&String::from_utf8_lossy(&bytes)).map_err(|error| format!("{name}: {error}"))
+    Keyring::parse(&crate::text::decode(&bytes).lossy).map_err(|error| format!("{name}: {error}"))
 }
 
 pub(super) fn unusable(source: &str, reason: String) -> CommandError {
     CommandError::Key { source: source.to_owned(), reason }
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(deprecated, reason = "users still have classic keys")]
+
+    use age::secrecy::ExposeSecret as _;
+
+    use super::*;
+    use crate::text::as_saved_on_windows;
+
+    fn file_with(bytes: &[u8]) -> tempfile::NamedTempFile {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, bytes).unwrap();
+        file
+    }
+
+    fn new_key() -> String {
+        age::x25519::Identity::generate().to_string().expose_secret().to_owned()
+    }
+
+    #[test]
+    fn key_file_is_read_in_each_encoding() {
+        let (first, second) = (new_key(), new_key());
+        let backups = [&first, &second].map(|key| Keyring::parse(key).unwrap().encrypt(b"data"));
+        let lines = format!("{first}\n{second}\n");
+        let mut files = vec![[&b"# Z\xfcrich\n"[..], lines.as_bytes()].concat()];
+        files.extend(as_saved_on_windows(&[&lines]));
+        files.extend(as_saved_on_windows(&[&format!("{first}\n"), &second]));
+        // The first file lacks its last line break.
+        files.extend(as_saved_on_windows(&[&first, &format!("# created: today\n{second}")]));
+        for bytes in files {
+            let keyring = read_file(file_with(&bytes).path()).unwrap();
+            for backup in &backups {
+                assert_eq!(keyring.decrypt(backup).unwrap(), b"data");
+            }
+        }
+    }
+
+    #[test]
+    fn key_in_a_flag_for_tls_is_found_in_each_encoding() {
+        let public = age::x25519::Identity::generate().to_public().to_string();
+        for (text, expected) in [(new_key(), true), (public, true), ("other".to_owned(), false)] {
+            for bytes in as_saved_on_windows(&[&text]) {
+                assert_eq!(has_age_key(file_with(&bytes).path()), expected, "{bytes:?}");
+            }
+        }
+    }
 }

@@ -109,7 +109,7 @@ impl Keyring {
         let mut keys = Vec::new();
         for (index, line) in text.replace("\r\n", "\n").split(['\n', '\r']).enumerate() {
             let content = line.split_once('#').map_or(line, |(content, _comment)| content);
-            // Joined files have a byte order mark in the middle.
+            // Joined files have a byte order mark in the middle. It follows a key if the first file lacks its last line break.
             let content = content.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
             if !content.is_empty() {
                 keys.push(Key::parse(content, index + 1)?);

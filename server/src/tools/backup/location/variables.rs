@@ -128,9 +128,9 @@ pub(super) fn read<K: FromStr + PartialEq>(
 ) -> Result<Settings<K>, String> {
     let (mut variables, mut ca_bundle, mut takes_all) = (Vec::new(), None, false);
     for (name, value) in environment {
-        let (name, value) = (name.to_string_lossy().into_owned(), value.to_string_lossy());
+        let name = name.to_string_lossy().into_owned();
         // A Secret that was made from a file has the file's byte order mark and last line break.
-        let value = value.trim_start_matches('\u{feff}').trim().to_owned();
+        let value = crate::text::decode(value.as_encoded_bytes()).lossy.trim().to_owned();
         if value.is_empty() {
             continue;
         }
