@@ -64,7 +64,7 @@ impl Certificate {
         let names = alternatives.iter().flat_map(|names| &names.value.general_names);
         let hash = digest(&SHA256, der);
         Some(Self {
-            fingerprint: hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect(),
+            fingerprint: hex::encode(hash),
             common_name: common_name.and_then(|name| name.as_str().ok()).unwrap_or("").to_owned(),
             names: names.filter_map(host_of).collect(),
             serial: format!("{:x}", parsed.serial),

@@ -123,7 +123,7 @@ impl QuotaSource {
     pub(crate) fn parse(&self, bytes: Option<&[u8]>) -> Result<QuotaFile, ConfigError> {
         let Some(bytes) = bytes else { return Ok(QuotaFile::default()) };
         let quotas = file::decode(bytes).and_then(|text| quotas(&text));
-        let version = Sha256::digest(bytes)[..6].iter().map(|byte| format!("{byte:02x}")).collect();
+        let version = hex::encode(&Sha256::digest(bytes)[..6]);
         Ok(QuotaFile { version, quotas: quotas.map_err(|why| self.error(&why))? })
     }
 

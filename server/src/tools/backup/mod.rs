@@ -116,8 +116,3 @@ pub(crate) use restore::{
 };
 pub(crate) use salvage::last_entry;
 pub use salvage::{Salvaged, salvage};
-
-/// Returns a digest as `sha256sum` prints it.
-pub(crate) fn hex(digest: &[u8]) -> String {
-    digest.iter().map(|byte| format!("{byte:02x}")).collect()
-}

@@ -19,7 +19,6 @@ use crate::storage::backup::{DIGEST_BYTES, Image, ImageError};
 use crate::storage::etcd::read_users;
 use crate::storage::os_fs::open_read_only;
 use crate::tools::backup::encryption::{Keyring, is_encrypted_file};
-use crate::tools::backup::hex;
 use crate::tools::backup::location::{LocalFile, Location, LocationError, Progress};
 use crate::tools::backup::restore::{Contents, RestoreOptions, revision_of};
 
@@ -199,7 +198,7 @@ impl Link {
         let link = Self {
             location,
             size_bytes: size_bytes.map_err(|error| ImageError::Io { path: file.into(), error })?,
-            sha256: hex(&digest),
+            sha256: hex::encode(digest),
             keys_digest: LiveKeys::of_image(image, i64::MAX)?.digest(),
             users_digest: users_digest(&read_users(image)?),
             crc32c: None,
@@ -363,7 +362,7 @@ impl Archive {
         let length = DIGEST_BYTES as u64;
         Ok(match self.folder.get(&location, size_bytes.saturating_sub(length), length).await? {
             None => Found::Nothing,
-            Some(digest) if hex(&digest) == sha256 => Found::Snapshot(location),
+            Some(digest) if hex::encode(&digest) == sha256 => Found::Snapshot(location),
             Some(_) => Found::Other(location),
         })
     }

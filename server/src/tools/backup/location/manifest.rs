@@ -18,7 +18,6 @@ use serde_json::{Value, json};
 use super::file::{cannot_create, sync_folder, with_suffix};
 use super::{FileEntry, Folder, Location, LocationError, StoreRefusal, Summary};
 use crate::tools::backup::encryption::is_encrypted_file;
-use crate::tools::backup::hex;
 use crate::tools::backup::newest::Position;
 
 pub(super) const SUFFIX: &str = ".json";
@@ -87,7 +86,7 @@ impl Manifest {
             "revision": self.summary.revision,
             "keys": self.summary.keys,
             "size_bytes": fs::metadata(file)?.len(),
-            "sha256": hex(digest),
+            "sha256": hex::encode(digest),
             "created_by": format!("{CREATOR}{}", env!("CARGO_PKG_VERSION")),
         });
         if is_encrypted_file(file)? {
@@ -124,7 +123,7 @@ impl Manifest {
         // removed that manifest and were then killed, the snapshot would have no owner.
         let is_described = || {
             read_beside(snapshot).is_some_and(|found| {
-                found["sha256"] == hex(&digest)
+                found["sha256"] == hex::encode(&digest)
                     && found["owner"] == json!(self.provenance.owner)
                     && found["time"] == json!(self.provenance.time)
                     && Marks::of(&found)
@@ -250,13 +249,15 @@ impl Folder {
         // An unreadable snapshot proves nothing, and no restore can take it.
         let Ok(stored) = self.fetch(&snapshot.name, &mut |_, _| {}).await else { return false };
         let expected = content["sha256"].as_str();
-        expected.zip(digest_of(stored.path()).ok()).is_some_and(|(own, found)| own != hex(&found))
+        expected
+            .zip(digest_of(stored.path()).ok())
+            .is_some_and(|(own, found)| own != hex::encode(found))
     }
 }
 
 /// Returns whether a manifest belongs to a file. Another program may have replaced the file, and left the manifest.
 fn describes(manifest: &Value, file: &Path) -> bool {
-    digest_of(file).is_ok_and(|digest| manifest["sha256"] == hex(&digest))
+    digest_of(file).is_ok_and(|digest| manifest["sha256"] == hex::encode(digest))
 }
 
 /// Removes the manifest of a file. Leaves any other file of that name, such as a `--result`.

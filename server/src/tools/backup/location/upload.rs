@@ -16,7 +16,6 @@
 use bytes::Bytes;
 
 use super::{Manifest, Retries};
-use crate::tools::backup::hex;
 
 const UNDELETED_WARNING: &str =
     "the snapshot stays without an owner; remove it with `quorate snapshot delete`";
@@ -36,7 +35,7 @@ impl ManifestRead {
     fn describes(&self, sha256: &[u8]) -> bool {
         let Self::Found(bytes) = self else { return false };
         serde_json::from_slice::<serde_json::Value>(bytes)
-            .is_ok_and(|manifest| manifest["sha256"] == hex(sha256))
+            .is_ok_and(|manifest| manifest["sha256"] == hex::encode(sha256))
     }
 }
 

@@ -20,7 +20,6 @@ use crate::tools::backup::commands::save::{SaveRequest, SaveSource, save};
 use crate::tools::backup::commands::snapshots::PRIVATE_MODE;
 use crate::tools::backup::commands::{Origin, RunningCluster};
 use crate::tools::backup::encryption::Keyring;
-use crate::tools::backup::hex;
 use crate::tools::backup::location::manifest_of;
 use crate::tools::backup::location::{LocalFile, Location, LocationError, digest_of};
 
@@ -135,7 +134,7 @@ impl SaveJob {
         let objects = self.shared.store.objects.borrow();
         let digest = digest_of(file_of(&objects.get(&self.location)?.bytes).path()).ok()?;
         let record =
-            objects.get(&format!("{}.{:.16}.attempt.json", self.location, hex(&digest)))?;
+            objects.get(&format!("{}.{:.16}.attempt.json", self.location, hex::encode(digest)))?;
         serde_json::from_slice(&record.bytes).ok()
     }
 

@@ -38,7 +38,6 @@ use crate::tools::backup::archive::{BaseName, End, Link, Seen};
 use crate::tools::backup::commands::Host;
 use crate::tools::backup::commands::error::{CommandError, cannot_open, failed};
 use crate::tools::backup::commands::snapshots::fetch_stored;
-use crate::tools::backup::hex;
 use crate::tools::backup::location::{
     Folder, LocalFile, Location, Manifest, Provenance, Retries, digest_of,
 };
@@ -172,7 +171,7 @@ impl<'a> SaveAttempt<'a> {
         base: Option<&PendingBase>,
     ) -> Result<(), Box<dyn std::error::Error>> {
         let digest = digest_of(part)?;
-        let name = self.record_name(&hex(&digest));
+        let name = self.record_name(&hex::encode(&digest));
         self.records.push(name.clone());
         // An idle cluster gives two attempts the same bytes. Keep the first record, which is as true as this one, and
         // from which the other attempt may be about to link the snapshot.
@@ -195,7 +194,7 @@ impl<'a> SaveAttempt<'a> {
             return Ok(None);
         }
         let stored = fetch_stored(self.host, self.place).await?;
-        let digest = hex(&digest_of(stored.path()).map_err(cannot_open(self.place))?);
+        let digest = hex::encode(digest_of(stored.path()).map_err(cannot_open(self.place))?);
 
         // The earlier attempt may still run. It stores the manifest before it deletes the record, so reading in the
         // opposite order finds at least one of them.
