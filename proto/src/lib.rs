@@ -6,6 +6,7 @@
 #![allow(unreachable_pub)] // Generated code.
 #![allow(clippy::all)]
 
+pub mod columns;
 #[doc(hidden)]
 pub mod input;
 pub mod jobs;

@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::jiff::Timestamp;
+use quorate_proto::columns::align;
 use serde::Serialize;
 
 use super::cluster;
@@ -14,7 +15,7 @@ use super::flags::Named;
 use super::kinds::{Kind as _, OfCluster, WithConditions as _, WithStatus as _};
 use super::kubectl::Kubectl;
 use super::screen::{Row, dated, row, section};
-use super::text::{progress, say, size, table};
+use super::text::{progress, say, size};
 use crate::api::keys::{FORMER_CLUSTER, STAGED};
 use crate::api::v1alpha1::{
     ArchiveStatus, BootstrapPhase, QuorateBackup, QuorateBackupSchedule, QuorateCluster,
@@ -283,7 +284,7 @@ fn members(cluster: &QuorateCluster) -> String {
             cell(member.node.as_ref()),
         ]);
     }
-    table(&rows)
+    align(&rows)
 }
 
 fn users(users: &[QuorateUser]) -> Vec<Row> {
@@ -433,7 +434,7 @@ mod tests {
     #[test]
     fn cluster_without_status_claims_nothing() {
         let cluster = object(json!({"metadata": {"generation": 1}}));
-        let screen = table(&[overview(&cluster, &[], &[]), security(&cluster, now())].concat());
+        let screen = align(&[overview(&cluster, &[], &[]), security(&cluster, now())].concat());
         assert!(screen.contains("Unknown: the operator has not reported yet"), "{screen}");
         assert!(screen.contains("an unknown part of a quota"), "{screen}");
         assert!(!screen.contains("auth is off"), "{screen}");
@@ -486,7 +487,7 @@ mod tests {
                 json!({"phase": "Ready", "leader": "b", "members": listed, "conditions": [ready]});
             let mut cluster = object(json!({"status": status}));
             correct(&mut cluster, pods);
-            table(&overview(&cluster, pods, &[])) + &members(&cluster)
+            align(&overview(&cluster, pods, &[])) + &members(&cluster)
         };
         let healthy = screen(&["a", "b", "c"].map(|name| pod(name, "True")));
         assert!(healthy.contains("Ready: all 3 members serve\n"), "{healthy}");

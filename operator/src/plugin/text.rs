@@ -60,14 +60,3 @@ pub(crate) fn size(bytes: i64) -> String {
         None => format!("{bytes} B"),
     }
 }
-
-/// Aligns the cells of the rows in columns.
-pub(crate) fn table<const N: usize>(rows: &[[String; N]]) -> String {
-    let width =
-        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let line = |row: &[String; N]| {
-        let cells = row.iter().enumerate().map(|(at, cell)| format!("{cell:0$}", width(at)));
-        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-    };
-    rows.iter().map(line).collect::<Vec<_>>().join("\n")
-}

@@ -9,6 +9,7 @@ mod objects;
 
 use std::io::{self, Read as _};
 
+use quorate_proto::columns::align;
 use quorate_proto::targets::{ListedBackup, Listing, Newest};
 use serde_json::{Value, json};
 
@@ -18,7 +19,7 @@ pub(super) use self::objects::{FROM_NEWEST, KnownTarget, default_cluster};
 use super::error::{Error, Result, fail};
 use super::kinds::{Kind as _, OfCluster as _};
 use super::kubectl::Kubectl;
-use super::text::{ValueExt as _, progress, say, table};
+use super::text::{ValueExt as _, progress, say};
 use super::{backup, import, names};
 use crate::api::v1alpha1::QuorateCluster;
 
@@ -208,7 +209,7 @@ fn as_text(Listed { known, listing, .. }: &Listed) -> String {
         let row = |it: &ListedBackup| it.row(it.id.replace('\n', " "), &listing.newest);
         let mut rows = vec![ListedBackup::titles("ID")];
         rows.extend(listing.backups.iter().map(row));
-        lines = vec![url, table(&rows)];
+        lines = vec![url, align(&rows)];
     }
     lines.extend(listing.newest.iter().filter_map(Newest::doubt_line));
     lines.extend(listing.defects.iter().map(|defect| format!("Defect: {defect}")));

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::io::{self, IsTerminal as _, Write as _};
 
+use quorate_proto::columns::align;
 use quorate_proto::etcdserverpb::ResponseHeader;
 use quorate_proto::mvccpb::KeyValue;
 
@@ -259,15 +260,10 @@ impl Table {
     }
 
     pub(super) fn aligned(&self, columns: &[usize]) -> String {
-        let widths = self.widths();
-        let row = |cells: &[String]| {
-            let cells =
-                columns.iter().map(|&column| format!("{:1$}", cells[column], widths[column]));
-            cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
+        let chosen = |cells: &Vec<String>| {
+            Vec::from_iter(columns.iter().map(|&column| cells[column].clone()))
         };
-        let lines: Vec<String> =
-            [self.titles()].iter().chain(&self.rows).map(|cells| row(cells)).collect();
-        lines.join("\n")
+        align(&Vec::from_iter([self.titles()].iter().chain(&self.rows).map(chosen)))
     }
 }
 

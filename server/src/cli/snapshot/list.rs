@@ -1,6 +1,7 @@
 //! `quorate snapshot list`: shows the snapshots and archives in a target.
 
 use clap::{Arg, ArgMatches, Command};
+use quorate_proto::columns::align;
 use quorate_proto::targets::{ListedBackup, Listing, Newest};
 
 use super::place;
@@ -96,12 +97,6 @@ fn table(listing: &Listing) -> String {
     let row = |it: &ListedBackup| it.row(escaped(it.name.as_bytes()), &listing.newest);
     let mut rows = vec![ListedBackup::titles("BACKUP")];
     rows.extend(listing.backups.iter().map(row));
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
-    let widths: Vec<usize> = (0..rows[0].len()).filter_map(width).collect();
-    let line = |row: &[String; 6]| {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}  "));
-        cells.collect::<String>().trim_end().to_owned()
-    };
     let doubts = listing.newest.iter().filter_map(Newest::doubt_line);
-    rows.iter().map(line).chain(doubts).collect::<Vec<_>>().join("\n")
+    std::iter::once(align(&rows)).chain(doubts).collect::<Vec<_>>().join("\n")
 }
