@@ -358,7 +358,8 @@ impl Demo {
         let urls: Vec<&str> = self.members.iter().map(|member| &*member.client_url).collect();
         let files = self.certs.iter().flat_map(|dir| certs::client_files(dir, USER));
         let export = |(name, path): (&str, PathBuf)| {
-            format!("export ETCDCTL_{name}='{}'\n", path.to_string_lossy().replace('\'', r"'\''"))
+            let path = shell_word(path.as_os_str().as_encoded_bytes()).unwrap_or_default();
+            format!("export ETCDCTL_{name}={path}\n")
         };
         let tls: String = ["CACERT", "CERT", "KEY"].into_iter().zip(files).map(export).collect();
         say(&format!(

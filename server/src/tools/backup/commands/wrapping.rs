@@ -8,6 +8,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use flate2::read::GzDecoder;
 
+use crate::text::shell_word;
+
 /// Enough for a gzip header and the first block of its content.
 const HEAD_BYTES: u64 = 64 << 10;
 
@@ -104,11 +106,7 @@ impl Wrapping {
 
     /// Returns the shell command that unpacks a file.
     pub(super) fn command(&self, file: &str) -> String {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@".contains(c);
-        let file = match file.chars().all(is_plain) {
-            true => file.to_owned(),
-            false => format!("'{}'", file.replace('\'', r"'\''")),
-        };
+        let file = shell_word(file.as_bytes()).unwrap_or_default();
         let command = self.command.replace(" FILE", &format!(" {file}"));
         // The shell would empty the file before the command reads it.
         match file.contains("unpacked.db") {
