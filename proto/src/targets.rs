@@ -5,9 +5,6 @@
 
 use serde::{Deserialize, Serialize};
 
-// Released programs import these variables from here.
-pub use crate::jobs::{LINEAGE_VARIABLE, REPLACES_VARIABLE};
-
 /// The value of `quorate snapshot resume --choose` that starts without keys.
 pub const EMPTY_CHOICE: &str = "empty";
 /// A restored cluster begins this many revisions after its backup, which covers the writes that no backup has. So

@@ -112,6 +112,13 @@
 //! - No timer that delays a sync to collect more writes.
 //! - No queue that clients can fill without limit.
 //! - No lock that is held across an `await`.
+//!
+//! [`api`]: member::api
+//! [`mvcc::read`]: logic::mvcc::read
+//! [`replica`]: logic::replica
+//! [`runtime`]: member::runtime
+//! [`state_machine`]: logic::state_machine
+//! [`watch`]: logic::watch
 
 pub mod cli;
 pub mod config;
@@ -127,14 +134,3 @@ pub mod tools;
 // Only for `main.rs`, which is a crate of its own.
 #[doc(hidden)]
 pub use crate::platform::{own_program, set_process_name};
-
-// The paths of the releases up to 0.5.
-pub use crate::logic::{auth, consensus, lease, mvcc, replica, state_machine, watch};
-pub use crate::member::{api, grpc, http, net, peer, runtime};
-pub use crate::tools::backup;
-
-// The paths of release 0.1.
-#[doc(hidden)]
-pub use crate::cli::{ctl, demo, snapshot};
-#[doc(hidden)]
-pub use crate::member::http::{self as http_server, status_pages};

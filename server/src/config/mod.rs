@@ -71,10 +71,6 @@ pub use urls::{ListenAddr, Url};
 pub(crate) use urls::{host_of, is_same_address, is_tls};
 pub(crate) use value::{boolean, duration, integer, revision_flag, size_flag, time_ms};
 
-// The paths of release 0.1.
-#[doc(hidden)]
-pub use crate::cli::{DEMO, parse_args};
-
 /// The version of etcd whose API and behaviour clients find here.
 pub const ETCD_VERSION: &str = "3.7.3";
 /// The version of the cluster and of its storage that clients see.

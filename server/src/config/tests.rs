@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::*;
+use crate::cli::parse_args;
 use crate::text::as_saved_on_windows;
 
 fn parse(line: &str) -> Result<clap::ArgMatches, clap::Error> {

@@ -18,7 +18,7 @@ use source::{File, Tree, declared, has_word, tracked};
 const IMPORTS: &[(&str, &[&str])] = &[
     // The binary is a crate of its own, and sees only the public names of the library.
     ("main", &[]),
-    ("lib", &[]),
+    ("lib", &["platform"]),
     (
         "cli",
         &[
@@ -386,13 +386,7 @@ fn imports(tree: &Tree) -> Vec<String> {
             found.push(format!("{}: `{folder}` is not in `IMPORTS`", file.path));
             continue;
         };
-        let mut previous = "";
         for (number, line) in file.shipped() {
-            // A re-export that is hidden, or at the top of the crate, only keeps a released path alive.
-            let is_hidden = std::mem::replace(&mut previous, line) == "#[doc(hidden)]";
-            if (is_hidden || folder == "lib") && line.starts_with("pub use ") {
-                continue;
-            }
             // Former names of folders and `crate::{a, b}` are findings too, because they would hide an import.
             for named in file.folders_named_in(line) {
                 if named != folder && !allowed.contains(&named.as_str()) {
@@ -592,7 +586,7 @@ mod rules {
         ];
         assert_eq!(found, expected);
         assert_eq!(imports(&server("misc/a.rs", "//! A file.\n")).len(), 1);
-        let text = "#[doc(hidden)]\npub use crate::cli::A;\npub use crate::cli::B;\nuse crate::{api, cli};\n";
+        let text = "pub use crate::cli::B;\nuse crate::{api, cli};\n";
         assert_eq!(imports(&server("config/mod.rs", text)).len(), 2);
     }
 

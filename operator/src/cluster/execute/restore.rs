@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
-use quorate_proto::targets::REPLACES_VARIABLE;
+use quorate_proto::jobs::REPLACES_VARIABLE;
 use serde_json::{Value, json};
 
 use super::executor::{Executor, StepError};

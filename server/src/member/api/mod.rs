@@ -69,12 +69,6 @@ pub(crate) use access::audit::CallDetails;
 pub use local_client::KeyWatch;
 pub(crate) use slow::Finished;
 
-// The paths of release 0.1.
-#[doc(hidden)]
-pub use crate::member::grpc::{Api, CallTimes, ReplyBody};
-#[doc(hidden)]
-pub use crate::member::net::{Account, ClientMemory, OpenAccount};
-
 use quorate_proto::etcdserverpb::{
     WatchCreateRequest, auth_server::Auth, kv_server::Kv, lease_server::Lease,
     maintenance_server::Maintenance,

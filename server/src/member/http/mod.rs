@@ -24,7 +24,3 @@ pub use connections::ConnectionOptions;
 pub(crate) use connections::Serving;
 pub use router::{Router, Services};
 pub(crate) use shedding::Shedding;
-
-// The paths of release 0.1.
-#[doc(hidden)]
-pub use crate::member::net::{ConnectionLimit, ListenError, Listener, TooFewFiles};

@@ -15,8 +15,8 @@ use std::process::Command;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
-use quorate_proto::jobs::OWNER_VARIABLE;
-use quorate_proto::targets::{LINEAGE_VARIABLE, ListedBackup, Listing, REPLACES_VARIABLE};
+use quorate_proto::jobs::{LINEAGE_VARIABLE, OWNER_VARIABLE, REPLACES_VARIABLE};
+use quorate_proto::targets::{ListedBackup, Listing};
 
 use super::{Client, KilledOnDrop, copy};
 use crate::blocking::succeed;

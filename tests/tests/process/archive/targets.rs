@@ -10,10 +10,10 @@ use quorate_harness::bucket::Bucket;
 use quorate_harness::process::Server;
 use quorate_harness::process::cluster::Cluster;
 use quorate_proto::jobs::{
-    Fault, LivingNamesakes, NAMESAKES_VARIABLE, OWNER_VARIABLE, REPORT_VARIABLE, Report,
-    WarningKind,
+    Fault, LINEAGE_VARIABLE, LivingNamesakes, NAMESAKES_VARIABLE, OWNER_VARIABLE,
+    REPLACES_VARIABLE, REPORT_VARIABLE, Report, WarningKind,
 };
-use quorate_proto::targets::{LINEAGE_VARIABLE, Listing, REPLACES_VARIABLE};
+use quorate_proto::targets::Listing;
 
 use super::corrupt;
 use super::fixture::{Fixture, assert_fails, eventually};
