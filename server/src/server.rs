@@ -164,7 +164,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
         config.listen.tls.peer_hosts.clone(),
         config.listen.http.clone(),
     );
-    let peer_server = PeerServer::bind_with(config.listen.peer.clone(), security)?;
+    let peer_server = PeerServer::bind(config.listen.peer.clone(), security)?;
 
     let mut setup = options::setup(config, Arc::new(OsFs))?;
     // Refuse before the search for a cluster, in which this member would tell its peers that it is new.

@@ -98,26 +98,12 @@ struct DemoOptions {
     has_sample: bool,
 }
 
-/// Runs the demo with the flags of its command line.
-///
-/// # Errors
-/// As for [`run_with`].
-pub fn run_command(args: &clap::ArgMatches) -> Result<(), DemoError> {
-    run_until_signal(DemoOptions { has_tls: args.get_flag(TLS), has_sample: args.get_flag(SAMPLE) })
-}
-
-// The function of release 0.1.
-#[doc(hidden)]
-pub fn run() -> Result<(), DemoError> {
-    run_with(false)
-}
-
-/// Runs the demo until SIGINT, SIGTERM or SIGHUP.
+/// Runs the demo with the flags of its command line, until SIGINT, SIGTERM or SIGHUP.
 ///
 /// # Errors
 /// Returns the reason why the cluster cannot run. The members have ended, and their data is removed.
-pub fn run_with(has_tls: bool) -> Result<(), DemoError> {
-    run_until_signal(DemoOptions { has_tls, has_sample: false })
+pub fn run_command(args: &clap::ArgMatches) -> Result<(), DemoError> {
+    run_until_signal(DemoOptions { has_tls: args.get_flag(TLS), has_sample: args.get_flag(SAMPLE) })
 }
 
 fn run_until_signal(options: DemoOptions) -> Result<(), DemoError> {

@@ -480,7 +480,7 @@ impl Flusher {
         let is_worth = || {
             self.rewrite.pause_flushes == 0
                 && self.store.space().is_worth_a_rewrite()
-                && Rewrite::has_space_for(&self.store, self.view.sizes().total_bytes)
+                && Rewrite::has_space(&self.store, self.view.sizes().total_bytes)
         };
         !self.rewrite.is_stopping && (self.rewrite.is_wanted || is_worth())
     }
@@ -488,7 +488,7 @@ impl Flusher {
     fn rewrite_step(&mut self) -> Result<Step, FlusherError> {
         self.rewrite.is_wanted = false;
         let progress = match &mut self.rewrite.under_way {
-            None => match Rewrite::begin_for(&mut self.store, self.view.sizes().total_bytes) {
+            None => match Rewrite::begin(&mut self.store, self.view.sizes().total_bytes) {
                 Ok(rewrite) => {
                     self.rewrite.under_way = Some(rewrite);
                     return Ok(Step::Busy);

@@ -147,7 +147,7 @@ fn flush(store: &mut StateStore, applied_index: u64) {
 
 /// Returns whether the rewrite was finished.
 fn rewrite(store: &mut StateStore) -> bool {
-    let Ok(mut rewrite) = Rewrite::begin(store) else { return false };
+    let Ok(mut rewrite) = Rewrite::begin(store, 0) else { return false };
     loop {
         match rewrite.step(store, 100) {
             Ok(RewriteProgress::More) => {}

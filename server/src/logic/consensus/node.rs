@@ -73,9 +73,6 @@ pub struct Progress {
     pub id: u64,
     /// The last index that the member has confirmed to be on its disk.
     pub matched_index: u64,
-    /// The member has sent a message since the last check of the quorum. The leader checks once per election
-    /// timeout.
-    pub is_active: bool,
 }
 
 impl Consensus {
@@ -620,11 +617,9 @@ impl Consensus {
         let raft = &self.node.raft;
         let mut progress = Vec::new();
         if self.is_leader() {
-            progress.extend(raft.prs().iter().map(|(&id, known)| Progress {
-                id,
-                matched_index: known.matched,
-                is_active: known.recent_active || id == raft.id,
-            }));
+            progress.extend(
+                raft.prs().iter().map(|(&id, known)| Progress { id, matched_index: known.matched }),
+            );
             progress.sort_unstable_by_key(|member| member.id);
         }
         Status {

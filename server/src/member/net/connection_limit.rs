@@ -279,15 +279,11 @@ fn probes_max(open_files_max: u64) -> u64 {
 }
 
 impl ConnectionLimit {
-    /// Raises the process limit of open files as far as allowed, as Go does, and derives the limit from it.
+    /// Raises the process limit of open files as far as allowed, as Go does, and derives the limit from it. The
+    /// descriptors of `threads` are not available for connections.
     ///
     /// # Errors
     /// If no connection fits: the process prints the error and ends.
-    pub fn from_open_files() -> Result<Self, TooFewFiles> {
-        Self::beside(&ClientThreads::default())
-    }
-
-    /// As [`ConnectionLimit::from_open_files`], without the descriptors of `threads`.
     pub(crate) fn beside(threads: &ClientThreads) -> Result<Self, TooFewFiles> {
         let limit = getrlimit(Resource::Nofile);
         let raised =

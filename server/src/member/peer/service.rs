@@ -56,18 +56,14 @@ pub struct PeerServer {
 }
 
 impl PeerServer {
-    /// Binds the peer port, without TLS. Refuses all calls until [`PeerServer::start`].
+    /// Binds the peer port. Refuses all calls until [`PeerServer::start`].
     ///
     /// # Errors
     /// If an address cannot be bound: the process prints the error and ends.
     ///
     /// # Panics
     /// If the system cannot start a thread.
-    pub fn bind(addrs: Vec<ListenAddr>) -> Result<Self, ListenError> {
-        Self::bind_with(addrs, PeerSecurity::default())
-    }
-
-    pub(crate) fn bind_with(
+    pub(crate) fn bind(
         addrs: Vec<ListenAddr>,
         security: PeerSecurity,
     ) -> Result<Self, ListenError> {

@@ -44,7 +44,7 @@ impl LogReader {
     pub(super) fn job(&self, wal: &Wal, gap: Gap, handle: &Handle) -> ReadJob {
         let (index, term) = gap.applied;
         let state_bytes = handle.view().sizes().total_bytes;
-        let excerpt = wal.excerpt_for(gap.after, Position { index, term }, state_bytes);
+        let excerpt = wal.excerpt(gap.after, Position { index, term }, state_bytes);
         let excerpt = excerpt.filter(|_| gap.after >= self.floor_index);
         ReadJob { gap, excerpt, cursors: self.cursors.clone(), handle: handle.clone() }
     }

@@ -87,32 +87,20 @@ fn copy_bytes(store: &StateStore, plain_bytes: u64) -> u64 {
 }
 
 impl Rewrite {
-    /// Returns whether the disk has space for a copy of the live rows.
-    pub fn has_space(store: &StateStore) -> bool {
-        Self::has_space_for(store, 0)
-    }
-
-    /// As [`Rewrite::has_space`], also for a copy that decompresses rows. `plain_bytes` is their logical size.
-    pub(crate) fn has_space_for(store: &StateStore, plain_bytes: u64) -> bool {
+    /// Returns whether the disk has space for a copy of the live rows. `plain_bytes` is their logical size, which counts if
+    /// the copy decompresses them.
+    pub(crate) fn has_space(store: &StateStore, plain_bytes: u64) -> bool {
         let copy_bytes = copy_bytes(store, plain_bytes);
         let fits = |space: FreeSpace| space.free_bytes >= copy_bytes + left_bytes_min(space);
         store.fs.free_space(parent(store.path())).is_ok_and(fits)
     }
 
-    /// Begins to rewrite `store`.
+    /// Begins to rewrite `store`, with the `plain_bytes` of [`Rewrite::has_space`].
     ///
     /// # Errors
     /// [`RewriteError::Busy`] if another rewrite is running. [`RewriteError::NoSpace`] or
     /// [`RewriteError::Copy`] if the copy cannot be made. The store keeps its old file in all cases.
-    pub fn begin(store: &mut StateStore) -> Result<Self, RewriteError> {
-        Self::begin_for(store, 0)
-    }
-
-    /// As [`Rewrite::begin`], with the `plain_bytes` of [`Rewrite::has_space_for`].
-    pub(crate) fn begin_for(
-        store: &mut StateStore,
-        plain_bytes: u64,
-    ) -> Result<Self, RewriteError> {
+    pub fn begin(store: &mut StateStore, plain_bytes: u64) -> Result<Self, RewriteError> {
         let path = store.path().to_owned();
         let part: Arc<Path> = part_path(&path).into();
         let _scope = panics::enter(&part);

@@ -120,7 +120,7 @@ fn batch(number: u64) -> FlushBatch {
 }
 
 fn rewrite(store: &mut StateStore, rows_max: usize) -> Result<RewriteReport, RewriteError> {
-    let mut rewrite = Rewrite::begin(store)?;
+    let mut rewrite = Rewrite::begin(store, 0)?;
     while rewrite.step(store, rows_max)? == RewriteProgress::More {}
     rewrite.finish(store)
 }
@@ -138,7 +138,7 @@ fn workload(fs: &TestFs, acknowledged: &mut u64) -> Result<(), Box<dyn std::erro
     for number in 1..=6 {
         flush(&mut store, number)?;
     }
-    let mut rewrite = Rewrite::begin(&mut store)?;
+    let mut rewrite = Rewrite::begin(&mut store, 0)?;
     for number in 7..=9 {
         rewrite.step(&store, 11)?;
         flush(&mut store, number)?;
@@ -232,7 +232,9 @@ fn store_refuses_all_calls_after_a_failure() {
     assert!(matches!(opened.store.flush(batch(2)), Err(FlushError::Failed { .. })));
     let scanned = opened.store.reader().scan(Revision::default(), 10, &mut Vec::new());
     assert!(matches!(scanned, Err(RowsError::Io(_))));
-    assert!(Rewrite::begin(&mut opened.store).and_then(|mut r| r.step(&opened.store, 1)).is_err());
+    assert!(
+        Rewrite::begin(&mut opened.store, 0).and_then(|mut r| r.step(&opened.store, 1)).is_err()
+    );
     drop(opened);
     check(&open(&fs), &models(), 1, "reopened");
 }
@@ -268,7 +270,7 @@ fn rewrite_ends_before_free_space_is_low() {
     }
     // A rewrite must leave 1 GiB free on this file system.
     fs.set_free_bytes(1100 << 20);
-    let mut rewrite = Rewrite::begin(&mut opened.store).unwrap();
+    let mut rewrite = Rewrite::begin(&mut opened.store, 0).unwrap();
     rewrite.step(&opened.store, 1).unwrap();
     fs.set_free_bytes(1000 << 20);
     let given_up = rewrite.step(&opened.store, 1).unwrap_err();
@@ -361,7 +363,7 @@ fn readers_see_every_row_during_a_rewrite() {
         })
         .collect();
     for number in 13..=16 {
-        let mut rewrite = Rewrite::begin(&mut store).unwrap();
+        let mut rewrite = Rewrite::begin(&mut store, 0).unwrap();
         rewrite.step(&store, 50).unwrap();
         store.flush(FlushBatch { deletions: Vec::new(), ..batch(number) }).unwrap();
         rewrite.finish(&mut store).unwrap();
@@ -403,8 +405,8 @@ fn rewrite_frees_the_space_of_deleted_rows() {
     let space = store.space();
     assert!(space.live_bytes * 9 < full.live_bytes, "{space:?} after {full:?}");
     assert!(space.free_bytes * 10 > space.disk_bytes * 8, "{space:?}");
-    let first = Rewrite::begin(&mut store).unwrap();
-    assert!(matches!(Rewrite::begin(&mut store), Err(RewriteError::Busy { .. })));
+    let first = Rewrite::begin(&mut store, 0).unwrap();
+    assert!(matches!(Rewrite::begin(&mut store, 0), Err(RewriteError::Busy { .. })));
     drop(first);
     let report = rewrite(&mut store, 100).unwrap();
     assert_eq!(report.rows, 600);
@@ -437,7 +439,7 @@ fn rewrite_applies_deletions_of_several_flushes() {
         store.flush(FlushBatch { tables: Vec::new(), revision: 201, ..batch }).unwrap();
     };
     flush(&mut store, rows, Vec::new(), 20);
-    let mut rewrite = Rewrite::begin(&mut store).unwrap();
+    let mut rewrite = Rewrite::begin(&mut store, 0).unwrap();
     while rewrite.step(&store, 1000).unwrap() == RewriteProgress::More {}
     flush(&mut store, Vec::new(), (2..150).filter(|main| main % 2 == 0).collect(), 21);
     flush(&mut store, Vec::new(), (2..160).filter(|main| main % 2 == 1).collect(), 22);
@@ -452,7 +454,7 @@ fn step_copies_a_limited_number_of_bytes() {
     let add =
         FlushBatch { generation: 3, rows, applied_index: 1, revision: 11, ..FlushBatch::default() };
     store.flush(add).unwrap();
-    let mut rewrite = Rewrite::begin(&mut store).unwrap();
+    let mut rewrite = Rewrite::begin(&mut store, 0).unwrap();
     let mut steps = 1;
     while rewrite.step(&store, 1000).unwrap() == RewriteProgress::More {
         steps += 1;

@@ -61,14 +61,10 @@ struct Mark {
 impl Wal {
     /// Prepares a read of the entries after index `after`, up to `committed`. Does not access the disk.
     ///
-    /// Returns `None` if the segment of the entry at `after` was removed, or lies too far back.
-    pub fn excerpt(&self, after: u64, committed: Position) -> Option<Excerpt> {
-        self.excerpt_for(after, committed, 0)
-    }
-
-    /// As [`Wal::excerpt`], for a store of `state_bytes`. The transfer of a large state leaves its receiver gigabytes behind,
-    /// and a compaction may have halved the state since.
-    pub(crate) fn excerpt_for(
+    /// Returns `None` if the segment of the entry at `after` was removed, or lies too far back for a store of
+    /// `state_bytes`. The transfer of a large state leaves its receiver gigabytes behind, and a compaction may have halved
+    /// the state since.
+    pub(crate) fn excerpt(
         &self,
         after: u64,
         committed: Position,

@@ -282,23 +282,6 @@ impl Wal {
         Ok((wal, log.replayed.contents))
     }
 
-    /// Returns the first index of the segment before the one that has the entry at `index`. With this index,
-    /// [`Wal::open`] also reads entries that peers may still need.
-    ///
-    /// # Errors
-    /// If the folder cannot be listed.
-    pub fn earlier_index(fs: &SharedFs, dir: &Path, index: u64) -> Result<u64, WalError> {
-        let mut segments = Segment::list(fs, dir)?;
-        segments.retain(|segment| segment.index <= index);
-        let (current, previous) = (segments.pop_back(), segments.pop_back());
-        Ok(match (previous, current) {
-            (Some(previous), Some(current)) if previous.sequence + 1 == current.sequence => {
-                previous.index
-            }
-            _ => index,
-        })
-    }
-
     /// Reads the entries after index `from` up to the first damage. No process may write to the log meanwhile.
     ///
     /// # Errors

@@ -36,7 +36,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use crate::logic::mvcc::{
-    Bounds, Counts, KeySpace, MvccError, Revision, RowKey, RowsError, Sizes, Unflushed,
+    Bounds, Counts, KeySpace, MvccError, RowKey, RowsError, Sizes, Unflushed,
 };
 
 pub(crate) use gaps::StoreScan;
@@ -263,14 +263,7 @@ impl View {
         self.read().begun_compaction()
     }
 
-    /// Returns whether a pin holds the last compaction back. Later pins do not.
-    pub fn is_compaction_held(&self) -> bool {
-        let key_space = self.read();
-        let scheduled = key_space.compact_revision();
-        scheduled > key_space.finished_compaction() && self.pins.has_read_below(scheduled)
-    }
-
-    /// As [`View::is_compaction_held`], for reads other than watches, such as a list or a backup.
+    /// Returns whether a read other than a watch, such as a list or a backup, holds the last compaction back.
     pub(crate) fn is_compaction_held_by_read(&self) -> bool {
         let key_space = self.read();
         let scheduled = key_space.compact_revision();
@@ -296,12 +289,6 @@ impl View {
     /// Returns whether the recent window has every row, so that no read needs the state store.
     pub fn holds_all_rows(&self) -> bool {
         self.read().window_floor() <= 1
-    }
-
-    /// Returns whether the recent window has the rows at `revisions`.
-    pub fn holds_rows(&self, revisions: &[Revision]) -> bool {
-        let key_space = self.read();
-        revisions.iter().all(|&revision| key_space.recent(revision).is_some())
     }
 
     pub fn bounds(&self) -> Bounds {

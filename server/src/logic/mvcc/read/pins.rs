@@ -150,10 +150,6 @@ pub struct Pin {
     ends_ms: AtomicU64,
 }
 
-// Released types of `watch` hold pins and have these traits. A panic of a pin's holder leaves the view unchanged.
-impl std::panic::UnwindSafe for Pin {}
-impl std::panic::RefUnwindSafe for Pin {}
-
 impl Pins {
     pub(super) fn now_ms(&self) -> u64 {
         self.0.lock().now_ms
@@ -244,12 +240,7 @@ impl Pins {
         })
     }
 
-    /// Returns whether a read has a pin below `revision`. The pin of the watch hub does not count, since it soon moves.
-    pub(super) fn has_read_below(&self, revision: i64) -> bool {
-        self.0.lock().pins.range(..(revision, 0)).any(|(_, expires_ms)| *expires_ms != NEVER_MS)
-    }
-
-    /// As [`Pins::has_read_below`], without the pins of watchers.
+    /// Returns whether a read has a pin below `revision`. The pins of watchers and of the watch hub do not count.
     pub(super) fn has_finite_read_below(&self, revision: i64) -> bool {
         let registered = self.0.lock();
         let is_watcher =

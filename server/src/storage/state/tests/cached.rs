@@ -101,7 +101,7 @@ fn cached_reads_follow_flushes_and_rewrites() {
     for _ in 0..2 {
         assert_eq!(read(new.key.revision()).unwrap(), std::slice::from_ref(&new.stored));
         assert!(matches!(read(revisions[0]), Err(RowsError::Missing(_))));
-        Rewrite::begin(&mut store).unwrap().finish(&mut store).unwrap();
+        Rewrite::begin(&mut store, 0).unwrap().finish(&mut store).unwrap();
     }
     store.close().unwrap();
     assert!(read(new.key.revision()).is_err());

@@ -112,12 +112,11 @@ fn way_back_is_refused_without_room_for_the_plain_rows() {
     let mut store = open_compressing(&fs);
     store.flush(pods(2..52)).unwrap();
     fs.set_free_bytes(RESERVE_BYTES + PLAIN_BYTES);
-    assert!(Rewrite::has_space_for(&store, PLAIN_BYTES), "a compressed copy fits");
+    assert!(Rewrite::has_space(&store, PLAIN_BYTES), "a compressed copy fits");
 
     store.set_compression(Compression::of_setting(false));
-    assert!(!Rewrite::has_space_for(&store, PLAIN_BYTES));
-    let Err(RewriteError::NoSpace { needed_bytes, .. }) =
-        Rewrite::begin_for(&mut store, PLAIN_BYTES)
+    assert!(!Rewrite::has_space(&store, PLAIN_BYTES));
+    let Err(RewriteError::NoSpace { needed_bytes, .. }) = Rewrite::begin(&mut store, PLAIN_BYTES)
     else {
         panic!("the copy would have filled the disk");
     };

@@ -6,7 +6,7 @@ use super::*;
 fn read_all(wal: &Wal, mut after: u64, (index, term): (u64, u64)) -> Option<(u64, Vec<Entry>)> {
     let (mut cursor, mut first_term, mut all) = (None, None, Vec::new());
     while after < index {
-        let excerpt = wal.excerpt(after, Position { index, term })?;
+        let excerpt = wal.excerpt(after, Position { index, term }, 0)?;
         assert_eq!(cursor.as_ref().is_some_and(|it| excerpt.continues(it)), !all.is_empty());
         let batch = excerpt.read(&mut cursor).unwrap()?;
         assert_eq!(excerpt.read(&mut cursor).unwrap().as_ref(), Some(&batch));
@@ -59,10 +59,10 @@ fn released_segment_ends_read_without_error() {
     let mut wal = create(&TestFs::default(), SMALL);
     wal.append(&entries(1..=60, 1), None).unwrap();
     let committed = Position { index: 60, term: 1 };
-    let excerpt = wal.excerpt(1, committed).unwrap();
+    let excerpt = wal.excerpt(1, committed, 0).unwrap();
     wal.release(60).unwrap();
     assert_eq!(excerpt.read(&mut None).unwrap(), None);
-    assert!(wal.excerpt(1, committed).is_none());
+    assert!(wal.excerpt(1, committed, 0).is_none());
     assert_eq!(read_all(&wal, 45, (60, 1)), Some((1, entries(46..=60, 1))));
 }
 
@@ -73,7 +73,7 @@ fn corrupt_old_segment_fails_only_the_read() {
     wal.append(&entries(1..=30, 1), None).unwrap();
     let file = fs.shared().open(&segment_paths(&fs)[1], crate::storage::fs::OpenMode::Existing);
     file.unwrap().write_at(1000, &[2; 8]).unwrap();
-    let read = wal.excerpt(1, Position { index: 30, term: 1 }).unwrap().read(&mut None);
+    let read = wal.excerpt(1, Position { index: 30, term: 1 }, 0).unwrap().read(&mut None);
     assert!(matches!(read, Err(WalError::Corrupt { .. })), "{read:?}");
     wal.append(&entries(31..=31, 1), None).unwrap();
 }
