@@ -121,12 +121,7 @@ impl ServerError {
 
     /// Returns whether the process has to start again, with a state snapshot that it received, for a repair, or as a survivor.
     pub fn is_restart(&self) -> bool {
-        match self {
-            Self::Run(RunError::Failed(reason)) => {
-                [recover_file::REJOIN_FAILED, RESTART].contains(&reason.as_str())
-            }
-            _ => matches!(self, Self::Run(RunError::StateReceived)),
-        }
+        matches!(self, Self::Run(RunError::StateReceived | RunError::Restart(_)))
     }
 }
 
@@ -244,7 +239,7 @@ async fn run_to_end(
         () = monitor.turn() => {
             withdrawal.run().await;
             // This stop flushes nothing. The WAL has all entries, so its result does not matter either.
-            handle.queue().stop(Stop::Damaged(RESTART.to_owned()));
+            handle.queue().stop(Stop::Restart(RESTART));
             let _ = ended.await;
             return signals.cancel_restart(monitor.leave().await).await;
         }
@@ -255,11 +250,8 @@ async fn run_to_end(
             handle.stop();
             let result = ended.await;
             monitor.stop().await;
-            // A state snapshot that arrived meanwhile waits for the next start.
-            result.or_else(|error| match error {
-                ServerError::Run(RunError::StateReceived) => Ok(()),
-                error => Err(error),
-            })?;
+            // The signal overrules a restart. A state snapshot that arrived meanwhile waits for the next start.
+            result.or_else(|error| if error.is_restart() { Ok(()) } else { Err(error) })?;
         }
     }
     tracing::info!("stopped");

@@ -48,7 +48,7 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 const REJOINING: &str = "-rejoining-";
 const REJOINED: &str = "-rejoined";
 /// The reason with which a member stops in order to restart.
-pub(super) const REJOIN_FAILED: &str = "the lost cluster has formed no quorum with this member";
+const REJOIN_FAILED: &str = "the lost cluster has formed no quorum with this member";
 
 /// The file `recover`, as one member of one cluster reads it.
 pub(super) struct RecoverFile {
@@ -218,7 +218,7 @@ impl RecoverFile {
             let mark = format!("{name}{REJOINED}");
             self.blocking(move |file| file.mark(&mark)).await?;
             tracing::warn!(reason = REJOIN_FAILED, "restarting to leave the lost cluster");
-            handle.queue().stop(Stop::Failed(REJOIN_FAILED.to_owned()));
+            handle.queue().stop(Stop::Restart(REJOIN_FAILED));
             return Ok(false);
         }
         Ok(is_rejoining)

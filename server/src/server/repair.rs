@@ -165,12 +165,12 @@ impl Start<'_> {
     }
 }
 
-/// Converts an end into the released type of errors.
+/// Returns the error with which the process ends, and logs a restart.
 pub(super) fn error_of(end: End) -> ServerError {
     match end {
         End::Restart => {
             tracing::warn!("{RESTART}");
-            RunError::Failed(RESTART.to_owned()).into()
+            RunError::Restart(RESTART).into()
         }
         End::Start(error) => error.into(),
         End::Run(error) => error.into(),

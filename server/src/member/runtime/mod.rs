@@ -169,6 +169,9 @@ pub enum RunError {
     /// Not a failure: the process has to start again with a state snapshot that it received.
     #[error("this member received a state snapshot, and starts again with it")]
     StateReceived,
+    /// Not a failure: the process has to start again, for a repair or as a survivor.
+    #[error("{0}")]
+    Restart(&'static str),
 }
 
 impl RecoverError {
@@ -220,7 +223,7 @@ impl RunError {
             Self::Log(_) | Self::Flusher(_) | Self::Failed(_) => exit::DISK,
             Self::Removed => exit::REMOVED,
             Self::DataLost => exit::DATA_LOST,
-            Self::StateReceived => 0,
+            Self::StateReceived | Self::Restart(_) => 0,
         }
     }
 }

@@ -358,6 +358,7 @@ impl<B: BackgroundWork> Owner<B> {
         match batch.stop {
             Some(Stop::Failed(reason)) => return Err(RunError::Failed(reason)),
             Some(Stop::Damaged(reason)) => return Err(RunError::Damaged(reason)),
+            Some(Stop::Restart(reason)) => return Err(RunError::Restart(reason)),
             Some(Stop::Removed) => return Err(RunError::Removed),
             Some(Stop::DataLost) => return Err(RunError::DataLost),
             Some(Stop::Requested) | None => {}

@@ -63,6 +63,8 @@ pub enum Stop {
     Failed(String),
     /// As `Failed`, because the state store is damaged.
     Damaged(String),
+    /// The process has to start again, for this reason. The member flushes nothing.
+    Restart(&'static str),
     /// This member was removed from the cluster.
     Removed,
     /// The cluster knows this member with other data, which this member must have lost.
