@@ -125,7 +125,7 @@ impl Member {
         plan: MemberPlan,
         network: Network,
     ) -> Self {
-        let metrics = Arc::new(Metrics::new(&api::METHODS, false));
+        let metrics = Arc::new(Metrics::new(api::METHODS, false));
         Self {
             id,
             incarnation: 0,

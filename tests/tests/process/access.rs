@@ -70,7 +70,7 @@ fn every_method_checks_its_caller() -> Outcome {
         let expected = match *method {
             "AuthStatus" => ["ok", INVALID, "ok"],
             "Authenticate" => ["authentication failed, invalid user ID or password"; 3],
-            "LeaseGrant" | "MemberList" | "Status" => [ANONYMOUS, INVALID, "ok"],
+            "LeaseGrant" | "MemberList" | "Quotas" | "Status" => [ANONYMOUS, INVALID, "ok"],
             _ => [ANONYMOUS, INVALID, DENIED],
         };
         assert_eq!(

@@ -122,7 +122,7 @@ macro_rules! methods {
         } $(unrestricted { $($other_service:literal, $other_method:ident, $other_kind:ident;)* })?)*
     ) => {
         /// All methods of the client port, as `(service, method, kind)`.
-        pub(crate) const METHODS: &[(&str, &str, MethodKind)] = &[$(
+        pub const METHODS: &[(&str, &str, MethodKind)] = &[$(
             $(($service, stringify!($method), MethodKind::$kind),)*
             $($(($other_service, stringify!($other_method), MethodKind::$other_kind),)*)?
         )*];
@@ -245,7 +245,6 @@ methods! {
         "grpc.reflection.v1.ServerReflection", ServerReflectionInfo, BidiStream;
         "grpc.reflection.v1alpha.ServerReflection", ServerReflectionInfo, BidiStream;
     }
-    // Quorate's own methods come last, because the released `api::METHODS` is the start of this table.
     "quorate.insight.v1.Insight": insight_server::Insight => InsightService {
         Top, Unary, AnyMember, Root, top(TopRequest) -> TopResponse;
         Usage, Unary, VoterUnless(|usage| usage.serializable), Keys, usage(UsageRequest) -> UsageResponse;

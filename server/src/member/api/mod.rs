@@ -67,6 +67,7 @@ mod watch_turns;
 
 pub(crate) use access::audit::CallDetails;
 pub use local_client::KeyWatch;
+pub use methods::METHODS;
 pub(crate) use slow::Finished;
 
 use quorate_proto::etcdserverpb::{
@@ -79,11 +80,7 @@ use tonic::Status;
 
 use crate::config::LimitConfig;
 use crate::member::runtime::handle::Handle;
-use crate::telemetry::{MethodKind, Metrics};
-
-/// All methods that etcd 3.7 serves to clients, and reflection, as `(service, method, kind)`.
-pub const METHODS: [(&str, &str, MethodKind); 54] =
-    *methods::METHODS.first_chunk().expect("the table begins with etcd's methods");
+use crate::telemetry::Metrics;
 
 /// Returns services without HTTP, for the simulator.
 pub fn services(
