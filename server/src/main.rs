@@ -59,9 +59,7 @@ pub(crate) fn main() -> ExitCode {
             .map_or_else(|error| refuse_start(&error), |()| ExitCode::SUCCESS);
     }
     if let Some((snapshot::NAME, args)) = args.subcommand() {
-        let Err(error) = snapshot::run(args) else { return ExitCode::SUCCESS };
-        print_error(&error);
-        return ExitCode::from(error.exit_code());
+        return snapshot::run(args);
     }
     if let Some((migrate::NAME, args)) = args.subcommand() {
         let Err(error) = migrate::run(args) else { return ExitCode::SUCCESS };

@@ -252,7 +252,6 @@ pub(super) async fn snapshot(client: &Client, args: &ArgMatches) -> Result<(), F
         time_limit: Some(dial.command_timeout).filter(|limit| is_limited && !limit.is_zero()),
     };
     let saved = snapshot::save_file(Path::new(&file), &endpoints, args).await;
-    let saved = saved.map_err(snapshot::SnapshotError::from);
     let version = saved.map_err(|error| match error {
         snapshot::SnapshotError::Stale { .. } => Failure::new(error.exit_code(), error.to_string()),
         _ => Failure::new(Failure::INTERRUPTED, error.to_string()),

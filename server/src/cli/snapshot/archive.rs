@@ -8,7 +8,7 @@ use crate::config;
 use crate::tools::backup::archive::{
     self, Archive, ArchiveError, MERGE_AGE_MS, Outline, Range, Reader, Reason, Span, time_text,
 };
-use crate::tools::backup::commands::error::{CommandError, archive_failed};
+use crate::tools::backup::commands::error::{SnapshotError, archive_failed};
 use crate::tools::backup::commands::snapshots::archive_at;
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::Location;
@@ -31,14 +31,14 @@ pub(super) fn of_flag(
     args: &ArgMatches,
     snapshot: &Location,
     keyring: &Keyring,
-) -> Result<Option<Archive>, CommandError> {
+) -> Result<Option<Archive>, SnapshotError> {
     let Some(text) = args.get_one::<String>("archive") else { return Ok(None) };
     let archive = archive_at(&Location::parse(text)?, keyring)?;
     archive.relative(snapshot).map_err(archive_failed("use", &archive))?;
     Ok(Some(archive))
 }
 
-pub(super) async fn status(archive: &Archive, format: &str) -> Result<(), CommandError> {
+pub(super) async fn status(archive: &Archive, format: &str) -> Result<(), SnapshotError> {
     if !["simple", "table", "json"].contains(&format) {
         let reason = ArchiveError::Refused("--write-out must be simple, table or json".to_owned());
         return Err(archive_failed("show", archive)(reason));
@@ -129,7 +129,7 @@ fn gaps(ranges: &[Range]) -> Vec<(Span, &'static str)> {
     gaps
 }
 
-pub(super) async fn verify(archive: &Archive) -> Result<(), CommandError> {
+pub(super) async fn verify(archive: &Archive) -> Result<(), SnapshotError> {
     let findings = archive::verify(archive, &mut Progress::counter("Checked")).await;
     let findings = findings.map_err(archive_failed("read", archive))?;
     findings.defects.iter().try_for_each(|defect| say(defect))?;
@@ -150,11 +150,11 @@ pub(super) async fn verify(archive: &Archive) -> Result<(), CommandError> {
     let error = archive_failed("rely on", archive)(ArchiveError::Refused(reason.to_owned()));
     match findings.defects.is_empty() {
         true => Err(error),
-        false => Err(CommandError::Defects { findings: findings.defects, error: error.into() }),
+        false => Err(SnapshotError::Defects { findings: findings.defects, error: error.into() }),
     }
 }
 
-pub(super) async fn merge(archive: &Archive, args: &ArgMatches) -> Result<(), CommandError> {
+pub(super) async fn merge(archive: &Archive, args: &ArgMatches) -> Result<(), SnapshotError> {
     let age_ms = args.get_one("older-than").copied().unwrap_or(MERGE_AGE_MS);
     let merged = archive::merge(archive, age_ms).await.map_err(archive_failed("merge", archive))?;
     merged.defects.iter().for_each(|defect| warn(defect));

@@ -6,7 +6,7 @@ use quorate_proto::jobs::Report;
 use super::terminal::{Progress, Terminal, say};
 use super::{Guard, Invocation, flag, place};
 use crate::storage::backup::EtcdVersion;
-use crate::tools::backup::commands::error::CommandError;
+use crate::tools::backup::commands::error::SnapshotError;
 use crate::tools::backup::commands::snapshots::{
     Draft, PRIVATE_MODE, check, convert, fetch_marked, mark, open, say_next_step, warn_of_marks,
 };
@@ -40,7 +40,7 @@ pub(super) fn command() -> Command {
 
 pub(super) async fn run(
     &Invocation { place: source, args, keyring, job }: &Invocation<'_>,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let target = Location::parse(args.get_one::<String>(TARGET).expect("clap requires it"))?;
     let version = *args.get_one(VERSION).expect("clap requires it");
     if let Some(guard) = Guard::of(args, keyring, job) {

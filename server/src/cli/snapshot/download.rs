@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::terminal::{Progress, warn};
 use crate::storage::backup::{Download, Image};
 use crate::storage::os_fs::open_read_only;
-use crate::tools::backup::commands::error::{CommandError, SnapshotError, failed};
+use crate::tools::backup::commands::error::{SnapshotError, failed};
 use crate::tools::backup::commands::{Origin, RunningCluster};
 use crate::tools::backup::location::LocalFile;
 use crate::tools::backup::saved_revision;
@@ -84,13 +84,13 @@ impl RunningCluster for Endpoints<'_> {
     fn download<'a>(
         &'a self,
         file: &'a LocalFile,
-    ) -> LocalBoxFuture<'a, Result<Origin, CommandError>> {
+    ) -> LocalBoxFuture<'a, Result<Origin, SnapshotError>> {
         Box::pin(self.search(file))
     }
 }
 
 impl Endpoints<'_> {
-    async fn search(&self, file: &LocalFile) -> Result<Origin, CommandError> {
+    async fn search(&self, file: &LocalFile) -> Result<Origin, SnapshotError> {
         let endpoints: Vec<&str> = split_endpoints(self.urls).collect();
         // Silent endpoints must leave a part of a short time limit to the download.
         let shares = 2 * u32::try_from(endpoints.len()).unwrap_or(u32::MAX / 4) + 2;
@@ -101,13 +101,13 @@ impl Endpoints<'_> {
         timeout(limit, search.run(endpoints)).await.unwrap_or_else(|_| {
             let reason =
                 format!("deadline exceeded after {limit:?}; raise or omit --command-timeout");
-            Err(SnapshotError::Endpoint { endpoint: self.urls.to_owned(), reason }.into())
+            Err(SnapshotError::Endpoint { endpoint: self.urls.to_owned(), reason })
         })
     }
 }
 
 impl<'a> Search<'a> {
-    async fn run(mut self, mut endpoints: Vec<&'a str>) -> Result<Origin, CommandError> {
+    async fn run(mut self, mut endpoints: Vec<&'a str>) -> Result<Origin, SnapshotError> {
         let mut waiting_since = Instant::now();
         let mut unconfirmed: Vec<(Candidate<'a>, Unconfirmed)> = Vec::new();
 
@@ -160,7 +160,7 @@ impl<'a> Search<'a> {
                  systemctl start quorate"
             ));
         }
-        Err(SnapshotError::Endpoint { endpoint: endpoint.to_owned(), reason }.into())
+        Err(SnapshotError::Endpoint { endpoint: endpoint.to_owned(), reason })
     }
 
     /// Records a failure. Without a quorum, a member that waits for one has data to save, so the failures of members that
@@ -207,7 +207,7 @@ impl<'a> Search<'a> {
         &mut self,
         candidate: &Candidate<'a>,
         revision: i64,
-    ) -> Result<Option<Origin>, CommandError> {
+    ) -> Result<Option<Origin>, SnapshotError> {
         let unwritable = || failed(&format!("write {}", self.file.place()));
         let file = File::create(self.file.path()).map_err(unwritable())?;
         let mut download = Download::new(&file);

@@ -16,7 +16,7 @@ use crate::config::time_ms;
 use crate::tools::backup::archive::{
     Archive, ArchiveError, Filter, Listed, Span, TimelineId, history, time_text,
 };
-use crate::tools::backup::commands::error::{CommandError, archive_failed, failed};
+use crate::tools::backup::commands::error::{SnapshotError, archive_failed, failed};
 use crate::tools::manifest::{self, Secrets};
 
 /// The part of a key that one line shows.
@@ -85,7 +85,7 @@ pub(super) fn args() -> [Arg; 11] {
     ]
 }
 
-pub(super) async fn run(archive: &Archive, args: &ArgMatches) -> Result<(), CommandError> {
+pub(super) async fn run(archive: &Archive, args: &ArgMatches) -> Result<(), SnapshotError> {
     let details = [
         ("show-secrets", Detail::Yaml(Secrets::Shown)),
         ("yaml", Detail::Yaml(Secrets::Hidden)),

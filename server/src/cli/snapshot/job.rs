@@ -23,7 +23,7 @@ use quorate_proto::jobs::{
     RESULT_FILE,
 };
 
-use crate::tools::backup::commands::error::{CommandError, failed, restore_refused};
+use crate::tools::backup::commands::error::{SnapshotError, failed, restore_refused};
 use crate::tools::backup::commands::lineage::Successor;
 use crate::tools::backup::commands::retry::JobSigns;
 use crate::tools::backup::survey::is_owner;
@@ -101,7 +101,7 @@ impl JobSettings {
     }
 
     /// Returns `NAMESPACE/NAME` of the cluster, if the operator has named it.
-    pub(super) fn owner(&self) -> Result<Option<&str>, CommandError> {
+    pub(super) fn owner(&self) -> Result<Option<&str>, SnapshotError> {
         let Some(value) = &self.owner else { return Ok(None) };
         let owner = value.to_str().filter(|text| is_owner(text)).ok_or_else(|| {
             let reason = format!(
@@ -113,7 +113,7 @@ impl JobSettings {
     }
 
     /// Returns the cluster that the operator restores, or `None` if no operator has started this restore.
-    pub(super) fn successor(&self) -> Result<Option<Successor>, CommandError> {
+    pub(super) fn successor(&self) -> Result<Option<Successor>, SnapshotError> {
         let Some(owner) = self.owner()? else { return Ok(None) };
         let replaces = self.replaces.as_ref().map(|value| {
             let id = value.to_str().and_then(|text| u64::from_str_radix(text, 16).ok());

@@ -11,7 +11,7 @@ use clap::{Arg, ArgMatches};
 use quorate_proto::jobs::KEY_VARIABLE;
 
 use super::job::refuses_key;
-use crate::tools::backup::commands::error::CommandError;
+use crate::tools::backup::commands::error::SnapshotError;
 use crate::tools::backup::encryption::{KeyError, Keyring};
 use crate::tools::client::{Credentials, split_endpoints};
 
@@ -35,7 +35,7 @@ pub(in crate::cli) fn file_arg() -> Arg {
 }
 
 /// Returns the keys of the flag, or else those of the variable.
-pub(in crate::cli) fn given(args: &ArgMatches) -> Result<Keyring, CommandError> {
+pub(in crate::cli) fn given(args: &ArgMatches) -> Result<Keyring, SnapshotError> {
     match args.get_one::<KeyFile>(FILE_FLAG) {
         Some(file) => file.clone().map_err(|reason| unusable(&format!("--{FILE_FLAG}"), reason)),
         None => of_variable(),
@@ -43,7 +43,7 @@ pub(in crate::cli) fn given(args: &ArgMatches) -> Result<Keyring, CommandError> 
 }
 
 /// Returns an empty keyring only if the variable is not set. An empty Secret must not lead to a plain backup.
-pub(super) fn of_variable() -> Result<Keyring, CommandError> {
+pub(super) fn of_variable() -> Result<Keyring, SnapshotError> {
     let Some(text) = std::env::var_os(KEY_VARIABLE) else { return Ok(Keyring::default()) };
     if refuses_key() {
         let reason = "this backup is plain; move the key to a Secret of its own, and name that in encryption.secretRef";
@@ -61,7 +61,7 @@ pub(super) fn of_variable() -> Result<Keyring, CommandError> {
 pub(super) fn refuse_in_tls_flags(
     credentials: &Credentials,
     endpoints: &str,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let uses_tls = split_endpoints(endpoints).any(|endpoint| credentials.uses_tls(endpoint));
     let files = credentials.files();
     for (flag, path) in [("--key", &files.key), ("--cert", &files.cert), ("--cacert", &files.ca)] {
@@ -106,8 +106,8 @@ fn read_file(path: &Path) -> KeyFile {
     Keyring::parse(&crate::text::decode(&bytes).lossy).map_err(|error| format!("{name}: {error}"))
 }
 
-pub(super) fn unusable(source: &str, reason: String) -> CommandError {
-    CommandError::Key { source: source.to_owned(), reason }
+pub(super) fn unusable(origin: &str, reason: String) -> SnapshotError {
+    SnapshotError::Key { origin: origin.to_owned(), reason }
 }
 
 #[cfg(test)]

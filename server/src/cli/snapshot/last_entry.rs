@@ -10,7 +10,7 @@ use super::report;
 use super::terminal::{Terminal, say};
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
-use crate::tools::backup::commands::error::CommandError;
+use crate::tools::backup::commands::error::SnapshotError;
 use crate::tools::backup::commands::retry;
 use crate::tools::backup::last_entry;
 
@@ -30,7 +30,7 @@ pub(super) fn command() -> Command {
         .arg(path("result", "FILE").help("Also write the line to this file"))
 }
 
-pub(super) async fn run(args: &ArgMatches, job: &JobSettings) -> Result<(), CommandError> {
+pub(super) async fn run(args: &ArgMatches, job: &JobSettings) -> Result<(), SnapshotError> {
     let path = |name| args.get_one::<PathBuf>(name).map(PathBuf::as_path);
     let data_dir = path("data-dir").expect("clap requires it");
     let fs: SharedFs = Arc::new(OsFs);

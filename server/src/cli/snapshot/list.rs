@@ -8,7 +8,7 @@ use super::place;
 use super::terminal::{say, warn};
 use crate::text::escaped;
 use crate::tools::backup::archive::time_text;
-use crate::tools::backup::commands::error::{CommandError, listing_failed};
+use crate::tools::backup::commands::error::{SnapshotError, listing_failed};
 use crate::tools::backup::location::{Folder, Location};
 use crate::tools::backup::survey::{Backup, Choice, Lineage, Survey};
 
@@ -33,7 +33,7 @@ pub(super) fn target_arg() -> Arg {
     place("A directory, or a URL like s3://bucket/prefix").value_name("TARGET")
 }
 
-pub(super) async fn run(target: &Location, args: &ArgMatches) -> Result<(), CommandError> {
+pub(super) async fn run(target: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
     let listed = async { Survey::of(&Folder::open_target(target)?).await };
     let survey = listed.await.map_err(listing_failed(target))?;
     let listing = listing(&survey);

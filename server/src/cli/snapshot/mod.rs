@@ -24,7 +24,8 @@ mod save;
 mod terminal;
 mod usage;
 
-use std::io::{self, IsTerminal as _};
+use std::io::{self, IsTerminal as _, Write as _};
+use std::process::ExitCode;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
@@ -41,8 +42,7 @@ use self::terminal::{Terminal, say};
 use super::ctl::{Failure, etcdutl, flag, login};
 pub(crate) use crate::text::size;
 use crate::tools::backup::archive::Archive;
-pub(super) use crate::tools::backup::commands::error::CommandError;
-pub use crate::tools::backup::commands::error::SnapshotError;
+pub(super) use crate::tools::backup::commands::error::SnapshotError;
 use crate::tools::backup::commands::error::failed;
 use crate::tools::backup::commands::snapshots::{self, archive_at, open, summarize, verify};
 use crate::tools::backup::encryption::Keyring;
@@ -139,15 +139,16 @@ fn connection_args() -> impl Iterator<Item = Arg> {
 }
 
 /// Runs `quorate snapshot ...`. If `SNAPSHOT_REPORT` names a file, also writes a [`Report`] to that file.
-///
-/// # Errors
-/// [`SnapshotError`], with a text for people.
-pub fn run(args: &ArgMatches) -> Result<(), SnapshotError> {
+pub fn run(args: &ArgMatches) -> ExitCode {
     let (name, args) = args.subcommand().expect("clap requires a subcommand");
     let job = JobSettings::read(args);
     let mut report = Report::default();
     let result = dispatch(name, args, &job, &mut report);
-    report::finish(&job, report, result)
+    report::finish(&job, report, result.as_ref().err());
+    let Err(error) = result else { return ExitCode::SUCCESS };
+    // `eprintln!` would panic if stderr is closed.
+    let _ = writeln!(io::stderr(), "error: {error}");
+    ExitCode::from(error.exit_code())
 }
 
 fn dispatch(
@@ -155,7 +156,7 @@ fn dispatch(
     args: &ArgMatches,
     job: &JobSettings,
     report: &mut Report,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let restored_member = (name == "restore").then(|| restore::begin(args)).transpose()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed("start"))?;
@@ -201,7 +202,7 @@ fn dispatch(
 async fn read(
     name: &str,
     &Invocation { place, args, keyring, .. }: &Invocation<'_>,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let archive = Archive::find(place, keyring.clone()).await;
     let format = || -> &String { args.get_one("write-out").expect("it has a default") };
     match (name, archive) {
@@ -212,12 +213,12 @@ async fn read(
         ("status", None) => status(place, keyring).await,
         (_, Some(archive)) => archive::verify(&archive).await,
         (_, None) => {
-            verify(&Terminal, place, keyring).await.map(drop).map_err(CommandError::or_defects)
+            verify(&Terminal, place, keyring).await.map(drop).map_err(SnapshotError::or_defects)
         }
     }
 }
 
-fn credentials(args: &ArgMatches) -> Result<Credentials, CommandError> {
+fn credentials(args: &ArgMatches) -> Result<Credentials, SnapshotError> {
     let unusable = |reason| failed("connect")(io::Error::other(reason));
     let credentials = login::read(args).map_err(unusable)?;
     let endpoints: &String = args.get_one("endpoints").expect("it has a default");
@@ -230,7 +231,7 @@ fn credentials(args: &ArgMatches) -> Result<Credentials, CommandError> {
 pub(super) async fn inspect(
     place: &Location,
     keyring: &Keyring,
-) -> Result<(Summary, String), CommandError> {
+) -> Result<(Summary, String), SnapshotError> {
     let file = fetch(place, keyring).await?;
     let image = open(file.path(), place)?;
     let (mut records, mut version) = (image.records("meta"), String::new());
@@ -242,7 +243,7 @@ pub(super) async fn inspect(
     Ok((summarize(&image, &place.to_string())?, version))
 }
 
-async fn status(place: &Location, keyring: &Keyring) -> Result<(), CommandError> {
+async fn status(place: &Location, keyring: &Keyring) -> Result<(), SnapshotError> {
     let (Summary { hash, revision, keys, size_bytes }, _) = inspect(place, keyring).await?;
     let size = size(size_bytes);
     if io::stdout().is_terminal() {
@@ -256,17 +257,17 @@ async fn status(place: &Location, keyring: &Keyring) -> Result<(), CommandError>
 }
 
 /// Prints the status in a format of `etcdutl`.
-async fn status_as(format: &str, place: &Location, keyring: &Keyring) -> Result<(), CommandError> {
+async fn status_as(format: &str, place: &Location, keyring: &Keyring) -> Result<(), SnapshotError> {
     const ACTION: &str = "show the status";
     let unprinted = |failure: Failure| failed(ACTION)(io::Error::other(failure.to_string()));
     let print = etcdutl::status_printer(format).map_err(unprinted)?;
     let status = inspect(place, keyring).await;
     let status =
-        status.map_err(|error| CommandError::During { action: ACTION, error: error.into() });
+        status.map_err(|error| SnapshotError::During { action: ACTION, error: error.into() });
     print(status?).map_err(unprinted)
 }
 
 /// Returns the plaintext of a snapshot as a file on this machine.
-pub(super) async fn fetch(place: &Location, keyring: &Keyring) -> Result<LocalFile, CommandError> {
+pub(super) async fn fetch(place: &Location, keyring: &Keyring) -> Result<LocalFile, SnapshotError> {
     snapshots::fetch(&Terminal, place, keyring).await
 }

@@ -17,7 +17,7 @@ use super::job::JobSettings;
 use super::keys::{FILE_FLAG, SECRET_PREFIX, unusable};
 use super::terminal::warn;
 use crate::config::typos;
-use crate::tools::backup::commands::error::CommandError;
+use crate::tools::backup::commands::error::SnapshotError;
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::{Location, LocationError};
 
@@ -39,7 +39,7 @@ pub(super) fn check_key(
     args: &ArgMatches,
     keyring: &Keyring,
     guarded: Option<Guard>,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     if !keyring.is_empty() {
         return Ok(());
     }
@@ -82,11 +82,11 @@ impl Guard {
     }
 
     /// Fails if a new snapshot at `place` would lie beside encrypted snapshots.
-    pub(super) async fn check(self, place: &Location) -> Result<(), CommandError> {
+    pub(super) async fn check(self, place: &Location) -> Result<(), SnapshotError> {
         // A URL with `..` would lead the search to another directory.
         place.check_name()?;
         match self.objection(place).await? {
-            Some(reason) => Err(CommandError::Plaintext { place: place.to_string(), reason }),
+            Some(reason) => Err(SnapshotError::Plaintext { place: place.to_string(), reason }),
             None => Ok(()),
         }
     }

@@ -35,7 +35,7 @@ use crate::storage::os_fs::OsFs;
 use crate::storage::state::Compression;
 use crate::text::shell_word;
 use crate::tools::backup::archive::{Archive, Target, TimelineId, time_text};
-use crate::tools::backup::commands::error::{CommandError, failed, restore_refused};
+use crate::tools::backup::commands::error::{SnapshotError, failed, restore_refused};
 use crate::tools::backup::commands::restore::{
     self, NewMember, ONE_MOMENT, RestoreRequest, RestoreSource,
 };
@@ -182,7 +182,7 @@ fn compression(config: &Config, job: &JobSettings) -> Compression {
 pub(in crate::cli) fn announce(
     config: Option<&Config>,
     typed: Option<&OsStr>,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let (data_dir, wal_dir) = match (config, typed) {
         (Some(Config { member, .. }), _) => (&*member.data_dir, member.wal_dir.as_deref()),
         // No shell has expanded a `~`, and a directory of that name would be dangerous to delete.
@@ -236,7 +236,7 @@ fn typed_data_dir(words: &[OsString]) -> Option<&OsStr> {
 }
 
 /// Reads the member's settings for `quorate snapshot restore`, and calls [`announce`].
-pub(super) fn begin(args: &ArgMatches) -> Result<Config, CommandError> {
+pub(super) fn begin(args: &ArgMatches) -> Result<Config, SnapshotError> {
     let config = config_of_stopped_member(args);
     let variable = std::env::var_os("ETCD_DATA_DIR");
     let typed = args.get_raw("data-dir").and_then(Iterator::last).or(variable.as_deref());
@@ -249,7 +249,7 @@ pub(super) async fn run(
     invocation: &Invocation<'_>,
     mut config: Config,
     report: &mut Report,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let Invocation { place, args, keyring, job } = *invocation;
     // A snapshot without a digest cannot be compared with the snapshot of an earlier attempt.
     let checks_digest = !args.get_flag(SKIP_HASH_CHECK);
@@ -296,7 +296,7 @@ pub(super) async fn run(
 pub(super) async fn resume(
     invocation: &Invocation<'_>,
     report: &mut Report,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let Invocation { args, job, .. } = *invocation;
     if let Some(&lost) = args.get_one::<u64>(DRY_RUN) {
         return resume::dry_run(&Terminal, backups(invocation)?, Some(lost), report)
@@ -333,7 +333,7 @@ pub(in crate::cli) async fn restore_with(
     place: &Location,
     config: &mut Config,
     args: &ArgMatches,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let keyring = keys::given(args)?;
     let member = NewMember {
         host: &Terminal,
@@ -355,7 +355,7 @@ pub(in crate::cli) async fn restore_with(
 
 fn backups<'a>(
     &Invocation { place, args, keyring, job }: &Invocation<'a>,
-) -> Result<Backups<'a>, CommandError> {
+) -> Result<Backups<'a>, SnapshotError> {
     let unset = || restore_refused(format!("set {OWNER_VARIABLE} to NAMESPACE/NAME"));
     let owner = job.owner()?.ok_or_else(unset)?;
     let living_namesakes = job.living_namesakes.as_ref();
@@ -373,7 +373,7 @@ async fn begin_attempt(
     config: &Config,
     choice: Vec<String>,
     is_chosen: bool,
-) -> Result<RestoreAttempt, CommandError> {
+) -> Result<RestoreAttempt, SnapshotError> {
     let job = RestoreJob {
         data_dir: &config.member.data_dir,
         wal_dir: config.member.wal_dir.as_deref(),
@@ -392,12 +392,12 @@ fn typed_choice(args: &ArgMatches) -> Vec<String> {
         .collect()
 }
 
-async fn discovered_setup(config: &mut Config) -> Result<Setup, CommandError> {
+async fn discovered_setup(config: &mut Config) -> Result<Setup, SnapshotError> {
     find_members(config).await?;
     setup_of(config)
 }
 
-fn setup_of(config: &Config) -> Result<Setup, CommandError> {
+fn setup_of(config: &Config) -> Result<Setup, SnapshotError> {
     setup(config, Arc::new(BulkFs)).map_err(failed("start"))
 }
 

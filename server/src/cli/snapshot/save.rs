@@ -16,7 +16,7 @@ use crate::cli::ctl::login;
 use crate::storage::backup::Image;
 use crate::tools::backup::archive::{Linking, find_linking, is_inner_base};
 use crate::tools::backup::commands::delete::{self, ArchiveChoice, DeleteRequest};
-use crate::tools::backup::commands::error::{CommandError, SnapshotError, failed};
+use crate::tools::backup::commands::error::{SnapshotError, failed};
 use crate::tools::backup::commands::save::{self, BumpHasher, SaveRequest, SaveSource};
 use crate::tools::backup::commands::snapshots::{Draft, PRIVATE_MODE, check, mark, open};
 use crate::tools::backup::commands::{Origin, RunningCluster as _};
@@ -80,7 +80,7 @@ fn result_flag(help: &'static str) -> Arg {
 pub(super) async fn run(
     &Invocation { place, args, keyring, job }: &Invocation<'_>,
     report: &mut Report,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let folder = |name| args.get_one::<PathBuf>(name).map(PathBuf::as_path);
     let login;
     let endpoints;
@@ -119,7 +119,7 @@ pub(super) async fn run(
     let accepts_stale = args.get_flag(ACCEPT_STALE) || folder("data-dir").is_some();
     if report.warns_of(WarningKind::PossiblyStale) && !accepts_stale && job.refuses_stale() {
         let has_flags = !job.signs.is_job();
-        return Err(SnapshotError::Stale { place: place.to_string(), has_flags }.into());
+        return Err(SnapshotError::Stale { place: place.to_string(), has_flags });
     }
     Ok(())
 }
@@ -127,7 +127,7 @@ pub(super) async fn run(
 pub(super) async fn delete(
     &Invocation { place, args, keyring, job }: &Invocation<'_>,
     report: &mut Report,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let is_ignored = args.get_one::<String>("archive").is_some_and(|text| text == "none");
     let named = if is_ignored { None } else { archive::of_flag(args, place, keyring)? };
     let archive = match &named {
@@ -141,7 +141,7 @@ pub(super) async fn delete(
     write_result(job, report)
 }
 
-fn hash_bump(image: &Image) -> Result<Option<BumpHashes>, CommandError> {
+fn hash_bump(image: &Image) -> Result<Option<BumpHashes>, SnapshotError> {
     let pair = bump_hashes(image).map_err(io::Error::other).map_err(failed("hash the snapshot"))?;
     Ok(pair.map(|pair| {
         let mut hashes = BumpHashes::default();
@@ -159,7 +159,7 @@ pub(in crate::cli) async fn save_file(
     path: &Path,
     endpoints: &Endpoints<'_>,
     args: &ArgMatches,
-) -> Result<String, CommandError> {
+) -> Result<String, SnapshotError> {
     Location::check_local(path)?;
     let keyring = keys::of_variable()?;
     keys::refuse_in_tls_flags(endpoints.credentials, endpoints.urls)?;
@@ -195,7 +195,7 @@ pub(in crate::cli) async fn save_file(
     part.replace(path)?;
     mark(&Terminal, path, &manifest, &mut Report::default());
     if manifest.may_be_stale && !args.get_flag(ACCEPT_STALE) {
-        return Err(SnapshotError::Stale { place: place.to_string(), has_flags: true }.into());
+        return Err(SnapshotError::Stale { place: place.to_string(), has_flags: true });
     }
     Ok(version)
 }
@@ -203,7 +203,7 @@ pub(in crate::cli) async fn save_file(
 /// Fails if an archive links the file that a save would replace, because the archive may have no other base.
 ///
 /// A backup must not fail for an unreadable neighbour, so only a link that was read counts.
-async fn refuse_base(place: &Location, keyring: &Keyring) -> Result<(), CommandError> {
+async fn refuse_base(place: &Location, keyring: &Keyring) -> Result<(), SnapshotError> {
     let refused =
         |reason: String| Err(failed(&format!("replace {place}"))(io::Error::other(reason)));
     if is_inner_base(place) {
@@ -227,7 +227,7 @@ async fn refuse_base(place: &Location, keyring: &Keyring) -> Result<(), CommandE
 }
 
 /// Moves the snapshot at `path` to a free name, because it may have later writes than the one with `manifest`.
-fn keep_former(path: &Path, manifest: &Manifest) -> Result<(), CommandError> {
+fn keep_former(path: &Path, manifest: &Manifest) -> Result<(), SnapshotError> {
     let has_content = path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0);
     if !has_content || manifest.supersedes(path) {
         return Ok(());

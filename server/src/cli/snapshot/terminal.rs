@@ -11,7 +11,7 @@ use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
 use crate::text::size;
 use crate::tools::backup::commands::Host;
-use crate::tools::backup::commands::error::{CommandError, failed};
+use crate::tools::backup::commands::error::{SnapshotError, failed};
 use crate::tools::backup::{archive, location};
 
 /// Time between two reports of progress on a terminal.
@@ -20,7 +20,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct Terminal;
 
 impl Host for Terminal {
-    fn say(&self, line: &str) -> Result<(), CommandError> {
+    fn say(&self, line: &str) -> Result<(), SnapshotError> {
         say(line)
     }
 
@@ -61,7 +61,7 @@ impl Host for Terminal {
 }
 
 /// Prints a line. A reader that has gone must not stop a restore or a save halfway, nor fail one that has finished.
-pub(super) fn say(text: &str) -> Result<(), CommandError> {
+pub(super) fn say(text: &str) -> Result<(), SnapshotError> {
     unless_closed(writeln!(io::stdout(), "{text}")).map_err(failed("write to standard output"))
 }
 

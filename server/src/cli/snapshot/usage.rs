@@ -17,7 +17,7 @@ use crate::logic::mvcc::{KeyRows, Row, RowKey, stored};
 use crate::logic::usage::Tally;
 use crate::storage::backup::{Image, ImageError};
 use crate::tools::backup::archive::Archive;
-use crate::tools::backup::commands::error::{CommandError, SnapshotError, failed};
+use crate::tools::backup::commands::error::{SnapshotError, failed};
 use crate::tools::backup::commands::snapshots::{fetch, open};
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::Location;
@@ -35,7 +35,7 @@ pub(super) async fn run(
     place: &Location,
     args: &ArgMatches,
     keyring: &Keyring,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let refused = |reason: String| failed("show the usage")(io::Error::other(reason));
     let explain = |failure: Failure| refused(failure.to_string());
     let request = usage::request(args).map_err(explain)?;
@@ -60,7 +60,7 @@ fn add_up(
     image: &Image,
     place: &Location,
     request: &UsageRequest,
-) -> Result<UsageResponse, CommandError> {
+) -> Result<UsageResponse, SnapshotError> {
     let mut keys = BTreeMap::<Vec<u8>, KeyRows>::new();
     let mut header = ResponseHeader::default();
     let mut records = image.records("key");

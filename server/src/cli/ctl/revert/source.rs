@@ -4,7 +4,7 @@ use clap::{Arg, ArgAction, ArgMatches};
 
 use super::super::args::{string, text};
 use super::super::{Failure, hex_id};
-use crate::cli::snapshot::{self, CommandError, SnapshotError, keys};
+use crate::cli::snapshot::{self, SnapshotError, keys};
 use crate::tools::backup::archive::{Archive, Snapshot, TimelineId};
 use crate::tools::backup::location::Location;
 use crate::tools::undo::{Backup, DEFAULT_ROOT, UndoError};
@@ -62,14 +62,14 @@ pub(in crate::cli::ctl) async fn open(args: &ArgMatches) -> Result<Option<Backup
             return Ok(Backup::Archive(Box::new(archive), timeline));
         }
         let file = snapshot::fetch(&location, &keyring).await?;
-        Ok::<_, CommandError>(Backup::Snapshot(Snapshot::open(file, &location.to_string()).await?))
+        Ok::<_, SnapshotError>(Backup::Snapshot(Snapshot::open(file, &location.to_string()).await?))
     };
     match opened.await {
         Ok(Backup::Snapshot(_)) if timeline.is_some() => {
             Err(Failure::arguments("a snapshot has no timelines; remove --timeline"))
         }
         Ok(backup) => Ok(Some(backup)),
-        Err(error) => Err(Failure::new(Failure::ERROR, SnapshotError::from(error).to_string())),
+        Err(error) => Err(Failure::new(Failure::ERROR, error.to_string())),
     }
 }
 

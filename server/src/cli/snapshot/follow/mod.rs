@@ -29,7 +29,7 @@ use crate::config;
 use crate::telemetry::{self, LogConfig, LogFormat, LogOutput};
 use crate::tools::backup::archive::{Archive, ArchiveError, now_ms, random, survey};
 use crate::tools::backup::archiver::{Action, Archiver, Event, Moment, Part};
-use crate::tools::backup::commands::error::{CommandError, archive_failed, failed};
+use crate::tools::backup::commands::error::{SnapshotError, archive_failed, failed};
 use crate::tools::backup::commands::snapshots::archive_at;
 use crate::tools::client::{Credentials, split_endpoints};
 
@@ -58,7 +58,7 @@ pub(super) fn args() -> [Arg; 2] {
 
 pub(super) async fn run(
     &Invocation { place: location, args, keyring, job }: &Invocation<'_>,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let credentials = credentials(args)?;
     let endpoints =
         endpoints(args, &credentials).await.map_err(io::Error::other).map_err(failed("connect"))?;

@@ -9,7 +9,7 @@ use std::path::Path;
 use quorate_proto::jobs::{Report, Warning, WarningKind};
 
 use super::Host;
-use super::error::{CommandError, archive_failed, failed};
+use super::error::{SnapshotError, archive_failed, failed};
 use super::retry::{JobSigns, SaveAttempt};
 use crate::tools::backup::archive::{Archive, Expiry, Linking, find_linking, is_inner_base};
 use crate::tools::backup::encryption::Keyring;
@@ -75,7 +75,7 @@ pub(crate) async fn delete(
     host: &dyn Host,
     request: &DeleteRequest<'_>,
     report: &mut Report,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let DeleteRequest { place, archive, signs, has_owner, .. } = *request;
     let attempt = SaveAttempt::of_deletion(host, place, signs);
     let presence = Presence::at(place).await;
@@ -109,7 +109,7 @@ pub(crate) async fn delete(
         && presence == Presence::Snapshot
     {
         let action = format!("check the archive of {place}, so nothing was deleted");
-        named.check_mounted().map_err(|error| CommandError::Archive { action, error })?;
+        named.check_mounted().map_err(|error| SnapshotError::Archive { action, error })?;
     }
     match (&linking, expiry) {
         (Some(archive), _) => {
@@ -133,7 +133,7 @@ struct Deletion<'a> {
 
 impl Deletion<'_> {
     /// Returns the archive that links the snapshot, and tells the user about it.
-    async fn find_archive(&self) -> Result<Option<Archive>, CommandError> {
+    async fn find_archive(&self) -> Result<Option<Archive>, SnapshotError> {
         let DeleteRequest { place, keyring, .. } = *self.request;
         if self.presence == Presence::Snapshot && is_inner_base(place) {
             let reason = "it is a base inside an archive; to give up the states that need it, add --archive=none";
@@ -141,7 +141,7 @@ impl Deletion<'_> {
         }
         let found =
             find_linking(place, keyring).await.and_then(Linking::into_only).map_err(|error| {
-                CommandError::Archive {
+                SnapshotError::Archive {
                     action: format!("find the archive of {place}, so nothing was deleted"),
                     error,
                 }
@@ -156,7 +156,7 @@ impl Deletion<'_> {
     }
 
     /// Decides what may go with the snapshot, and stores the copies that the archive needs.
-    async fn prepare<'a>(&self, archive: &'a Archive) -> Result<Expiry<'a>, CommandError> {
+    async fn prepare<'a>(&self, archive: &'a Archive) -> Result<Expiry<'a>, SnapshotError> {
         let snapshot = self.request.place;
         let failed = || archive_failed("delete from", archive);
         let relative = archive.relative(snapshot).map_err(failed())?;
@@ -167,7 +167,7 @@ impl Deletion<'_> {
         Expiry::prepare(archive, &relative, self.host.random()).await.map_err(failed())
     }
 
-    async fn delete_alone(&self) -> Result<(), CommandError> {
+    async fn delete_alone(&self) -> Result<(), SnapshotError> {
         let DeleteRequest { place, signs, .. } = *self.request;
         match place.delete().await {
             // An earlier attempt of this Job may have deleted the file. A missing directory suggests a wrong volume.
@@ -178,11 +178,11 @@ impl Deletion<'_> {
                 match signs.is_job() && has_directory(&path) {
                     true => Ok(()),
                     false => {
-                        Err(CommandError::Snapshot(LocationError::File { action, path, error }))
+                        Err(SnapshotError::Snapshot(LocationError::File { action, path, error }))
                     }
                 }
             }
-            Err(error) => Err(CommandError::Snapshot(error)),
+            Err(error) => Err(SnapshotError::Snapshot(error)),
             Ok(()) => self.host.say(&self.presence.result(place)),
         }
     }
@@ -192,7 +192,7 @@ impl Deletion<'_> {
         archive: &Archive,
         expiry: &Expiry<'_>,
         report: &mut Report,
-    ) -> Result<(), CommandError> {
+    ) -> Result<(), SnapshotError> {
         let snapshot = self.request.place;
         for (text, older) in expiry.warnings() {
             self.host.warn(text);
@@ -206,7 +206,7 @@ impl Deletion<'_> {
                 // An unmounted volume has neither the snapshot's directory nor the archive.
                 if !has_directory(&path) && !archive.is_present().await.unwrap_or(false) {
                     let error = LocationError::File { action: "delete", path, error };
-                    return Err(CommandError::Snapshot(error));
+                    return Err(SnapshotError::Snapshot(error));
                 }
             }
             deleted => deleted?,

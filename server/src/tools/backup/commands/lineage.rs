@@ -6,7 +6,7 @@
 use quorate_proto::jobs::{LINEAGE_VARIABLE, Report, Warning, WarningKind};
 
 use super::Host;
-use super::error::{CommandError, SnapshotError, listing_failed};
+use super::error::{SnapshotError, listing_failed};
 use crate::text::escaped;
 use crate::tools::backup::archive::time_text;
 use crate::tools::backup::location::{Folder, Location};
@@ -33,7 +33,6 @@ impl Successor {
     /// Stores the restore record beside the source, and warns of newer backups. The credentials may allow neither.
     pub(crate) async fn record(&self, host: &dyn Host, restore: &Restore<'_>, report: &mut Report) {
         if let Err(error) = self.try_record(host, restore, report).await {
-            let error = SnapshotError::from(error);
             host.warn(&format!(
                 "the target has no record of this restore, so a later start may ask for a choice: {error}"
             ));
@@ -45,7 +44,7 @@ impl Successor {
         host: &dyn Host,
         restore: &Restore<'_>,
         report: &mut Report,
-    ) -> Result<(), CommandError> {
+    ) -> Result<(), SnapshotError> {
         let Some((target, name)) = restore.place.split() else { return Ok(()) };
         let folder = Folder::open_target(&target)?;
         let search = Search::once(&folder, &self.owner).await.map_err(listing_failed(&target))?;

@@ -42,7 +42,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::LocalBoxFuture;
 use quorate_proto::jobs::{Report, Warning, WarningKind};
 
-use self::error::CommandError;
+use self::error::SnapshotError;
 use super::archive;
 use super::location::{LocalFile, Progress};
 use crate::storage::backup::DIGEST_BYTES;
@@ -51,7 +51,7 @@ use crate::storage::fs::SharedFs;
 /// The process in which a command runs.
 pub(crate) trait Host {
     /// Shows a line of the command's output.
-    fn say(&self, line: &str) -> Result<(), CommandError>;
+    fn say(&self, line: &str) -> Result<(), SnapshotError>;
 
     /// Shows a warning. A warning that cannot be shown must not fail a backup or a restore.
     fn warn(&self, text: &str);
@@ -79,7 +79,7 @@ pub(crate) trait RunningCluster {
     fn download<'a>(
         &'a self,
         file: &'a LocalFile,
-    ) -> LocalBoxFuture<'a, Result<Origin, CommandError>>;
+    ) -> LocalBoxFuture<'a, Result<Origin, SnapshotError>>;
 }
 
 /// Facts about a downloaded snapshot that its file lacks.

@@ -8,7 +8,7 @@ use std::path::Path;
 use quorate_proto::jobs::Report;
 
 use super::Host;
-use super::error::{CommandError, archive_failed, cannot_open};
+use super::error::{SnapshotError, archive_failed, cannot_open};
 use super::lineage::{Restore, Successor};
 use super::retry::{self, Content, Created, RestoreAttempt};
 use super::snapshots::{fetch_marked, open, warn_of_marks};
@@ -50,9 +50,9 @@ pub(crate) async fn restore(
     host: &dyn Host,
     request: &RestoreRequest<'_>,
     attempt: &RestoreAttempt,
-    find_setup: impl AsyncFnOnce() -> Result<Setup, CommandError>,
+    find_setup: impl AsyncFnOnce() -> Result<Setup, SnapshotError>,
     report: &mut Report,
-) -> Result<Created, CommandError> {
+) -> Result<Created, SnapshotError> {
     let RestoreRequest { place, source, options, start_command, .. } = *request;
     let state = match source {
         RestoreSource::Snapshot { keyring, checks_digest } => {
@@ -109,7 +109,7 @@ async fn find_point<'a>(
     target: Target<'_>,
     timeline: Option<TimelineId>,
     attempt: &RestoreAttempt,
-) -> Result<Point<'a>, CommandError> {
+) -> Result<Point<'a>, SnapshotError> {
     let (target, timeline) = match attempt.earlier_point(archive) {
         Some((revision, timeline)) => (Target::Revision(revision), Some(timeline)),
         None => (target, timeline),
@@ -139,7 +139,7 @@ impl NewMember<'_> {
         place: &Location,
         keyring: &Keyring,
         checks_digest: bool,
-    ) -> Result<Created, CommandError> {
+    ) -> Result<Created, SnapshotError> {
         let (file, marks) = fetch_marked(self.host, place, keyring).await?;
         warn_of_marks(self.host, place, marks);
         self.restore_file(&file, place, checks_digest)
@@ -151,7 +151,7 @@ impl NewMember<'_> {
         file: &LocalFile,
         place: &Location,
         checks_digest: bool,
-    ) -> Result<Created, CommandError> {
+    ) -> Result<Created, SnapshotError> {
         let Self { host, setup, options, attempt } = self;
         let image = open(file.path(), place)?;
         let content =
@@ -170,7 +170,7 @@ impl NewMember<'_> {
         self,
         archive: &Archive,
         point: &Point<'_>,
-    ) -> Result<Created, CommandError> {
+    ) -> Result<Created, SnapshotError> {
         let Self { host, setup, options, attempt } = self;
         point.notes.iter().try_for_each(|note| host.say(note))?;
         let content = Content::of_point(point);
@@ -184,7 +184,7 @@ impl NewMember<'_> {
     }
 
     /// Creates the member without keys, because `target` has no backup.
-    pub(super) fn restore_nothing(self, target: &Location) -> Result<Created, CommandError> {
+    pub(super) fn restore_nothing(self, target: &Location) -> Result<Created, SnapshotError> {
         let Self { setup, options, attempt, .. } = self;
         match attempt.accept_or_record(&setup, target.to_string(), Content::Nothing, options)? {
             Some(created) => Ok(created),
@@ -204,7 +204,7 @@ pub(super) fn say_restored(
     Created { revision, rows }: Created,
     data_dir: &Path,
     start_command: &str,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let data_dir = data_dir.display();
     host.say(&match rows {
         Some(rows) => format!("Restored revision {revision} ({rows} rows) to {data_dir}."),

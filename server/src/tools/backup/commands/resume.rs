@@ -12,7 +12,7 @@ use quorate_proto::jobs::{LivingNamesakes, OtherCluster, Report, SavedState};
 use quorate_proto::targets::EMPTY_CHOICE;
 
 use super::Host;
-use super::error::{CommandError, archive_failed, listing_failed, restore_refused};
+use super::error::{SnapshotError, archive_failed, listing_failed, restore_refused};
 use super::lineage::describe;
 use super::restore::{NewMember, say_restored};
 use super::retry::{Created, RestoreAttempt};
@@ -76,7 +76,7 @@ pub(crate) async fn resume(
     attempt: &RestoreAttempt,
     setup: Setup,
     report: &mut Report,
-) -> Result<Created, CommandError> {
+) -> Result<Created, SnapshotError> {
     let ResumeRequest { backups, chosen, options, start_command } = *request;
     let Backups { target, owner, .. } = backups;
     if setup.initial_members.len() != 1 {
@@ -159,7 +159,7 @@ async fn record_start(
     setup: &Setup,
     bump_revision: i64,
     attempt: &RestoreAttempt,
-) -> Result<RestoreRecord, CommandError> {
+) -> Result<RestoreRecord, SnapshotError> {
     let cluster = setup.cluster_id;
     let Some(start_revision) = attempt.earlier_min_revision() else {
         return Ok(search.record_start(cluster, source, bump_revision).await?);
@@ -182,7 +182,7 @@ pub(crate) async fn dry_run(
     backups: Backups<'_>,
     lost: Option<u64>,
     report: &mut Report,
-) -> Result<Option<Backup>, CommandError> {
+) -> Result<Option<Backup>, SnapshotError> {
     let Backups { target, owner, .. } = backups;
     let folder = Folder::open_target(target)?;
     let search = match target {
@@ -246,7 +246,7 @@ fn report_doubt<'a>(
     target: &Location,
     Question { doubt, mut reason, mut candidates }: Question<'a>,
     report: &mut Report,
-) -> (CommandError, Vec<&'a Backup>) {
+) -> (SnapshotError, Vec<&'a Backup>) {
     report.is_growing = doubt == Doubt::Growing;
     candidates.sort_by_key(|backup| std::cmp::Reverse(backup.to_ms));
     offer(&candidates, report);
@@ -260,7 +260,7 @@ fn report_doubt<'a>(
         let named: Vec<String> = candidates.iter().copied().map(name).collect();
         reason = format!("{reason}; candidates: {}", named.join(", "));
     }
-    (CommandError::Doubt { target: target.to_string(), reason }, candidates)
+    (SnapshotError::Doubt { target: target.to_string(), reason }, candidates)
 }
 
 /// Reports a doubt, and adds the number of keys in each candidate, which helps a person to choose.
@@ -269,7 +269,7 @@ async fn ask(
     backups: Backups<'_>,
     question: Question<'_>,
     report: &mut Report,
-) -> CommandError {
+) -> SnapshotError {
     let (error, candidates) = report_doubt(backups.target, question, report);
     // Counting needs a download, and a standby has one candidate for months.
     if candidates.len() <= 1 {
@@ -294,7 +294,7 @@ fn find<'a>(
     search: &'a Search<'_>,
     id: &str,
     target: &Location,
-) -> Result<Option<&'a Backup>, CommandError> {
+) -> Result<Option<&'a Backup>, SnapshotError> {
     if id == EMPTY_CHOICE {
         return Ok(None);
     }
@@ -322,7 +322,7 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
-    async fn restore(&self, member: NewMember<'_>) -> Result<(Created, SavedState), CommandError> {
+    async fn restore(&self, member: NewMember<'_>) -> Result<(Created, SavedState), SnapshotError> {
         let Some(cluster) = self.backup.archived_cluster() else {
             let place = self.place();
             let file = fetch(self.host, &place, self.backups.keyring).await?;
@@ -336,7 +336,7 @@ impl Source<'_> {
     }
 
     /// Reads and decrypts every row that [`Self::restore`] would write.
-    async fn read(&self) -> Result<SavedState, CommandError> {
+    async fn read(&self) -> Result<SavedState, SnapshotError> {
         let Some(cluster) = self.backup.archived_cluster() else {
             let summary = verify(self.host, &self.place(), self.backups.keyring).await?;
             let mut state = state_of(self.backup);
@@ -358,8 +358,8 @@ impl Source<'_> {
         &self,
         cluster: u64,
         attempt: Option<&RestoreAttempt>,
-        work: impl AsyncFnOnce(&Archive, &Point<'_>) -> Result<T, CommandError>,
-    ) -> Result<(T, SavedState), CommandError> {
+        work: impl AsyncFnOnce(&Archive, &Point<'_>) -> Result<T, SnapshotError>,
+    ) -> Result<(T, SavedState), SnapshotError> {
         let archive = archive_at(&self.place(), self.backups.keyring)?;
         // A chosen archive may still grow, so a retry keeps the point of the finished attempt.
         let earlier = attempt.and_then(|attempt| attempt.earlier_chosen_point(&archive, cluster));
@@ -372,7 +372,7 @@ impl Source<'_> {
         };
         let (point, warning) = match found {
             Err(ArchiveError::Doubt(reason)) => {
-                return Err(CommandError::Doubt { target: archive.to_string(), reason });
+                return Err(SnapshotError::Doubt { target: archive.to_string(), reason });
             }
             found => found.map_err(archive_failed("restore from", &archive))?,
         };
@@ -386,7 +386,7 @@ impl Source<'_> {
     }
 }
 
-async fn count_keys(archive: &Archive, point: &Point<'_>) -> Result<u64, CommandError> {
+async fn count_keys(archive: &Archive, point: &Point<'_>) -> Result<u64, SnapshotError> {
     let mut keys = 0;
     // An empty row marks only a revision.
     let count = |row: Row| keys += u64::from(!row.key.is_tombstone() && !row.stored.is_empty());

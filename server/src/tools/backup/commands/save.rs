@@ -15,7 +15,7 @@ use std::path::Path;
 
 use quorate_proto::jobs::{BumpHashes, Report, Warning, WarningKind};
 
-use super::error::{CommandError, SnapshotError, archive_failed, cannot_open, failed};
+use super::error::{SnapshotError, archive_failed, cannot_open, failed};
 use super::lineage::record_lineage;
 use super::retry::{self, EarlierSave, JobSigns, PendingBase, SaveAttempt};
 use super::snapshots::{
@@ -51,7 +51,7 @@ pub(crate) enum SaveSource<'a> {
 }
 
 /// Finds the hashes of a bumped etcd in a snapshot.
-pub(crate) type BumpHasher = fn(&Image) -> Result<Option<BumpHashes>, CommandError>;
+pub(crate) type BumpHasher = fn(&Image) -> Result<Option<BumpHashes>, SnapshotError>;
 
 /// The source of a snapshot, and where and how to store that snapshot.
 pub(crate) struct SaveRequest<'a> {
@@ -79,7 +79,7 @@ pub(crate) async fn save(
     host: &dyn Host,
     request: &SaveRequest<'_>,
     report: &mut Report,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let SaveRequest { source, place, archive, etcd_version, owner, lineage, signs, .. } = *request;
     // The manifest of a converted or salvaged snapshot does not tell whether another command would store the same.
     let is_repeatable = matches!(source, SaveSource::Running(_)) && etcd_version.is_none();
@@ -122,7 +122,7 @@ struct Written {
 
 impl Save<'_> {
     /// Saves the snapshot, unless an earlier attempt of the same Job has done so.
-    async fn accept_or_store(&mut self) -> Result<(), CommandError> {
+    async fn accept_or_store(&mut self) -> Result<(), SnapshotError> {
         if self.accept_earlier().await? || self.accept_linked().await? {
             return Ok(());
         }
@@ -131,16 +131,13 @@ impl Save<'_> {
             return Ok(());
         };
         // The earlier attempt may have been running still, and have finished first.
-        let is_taken = matches!(
-            error,
-            CommandError::Released(SnapshotError::Location(LocationError::Exists(_)))
-        );
+        let is_taken = matches!(error, SnapshotError::Location(LocationError::Exists(_)));
         let is_accepted = is_taken && (self.accept_earlier().await? || self.accept_equal().await?);
         if is_accepted { Ok(()) } else { Err(error) }
     }
 
     /// Completes and reports the snapshot of an earlier attempt. Returns whether there is one.
-    async fn accept_earlier(&mut self) -> Result<bool, CommandError> {
+    async fn accept_earlier(&mut self) -> Result<bool, SnapshotError> {
         let SaveRequest { place, archive, keyring, owner, .. } = *self.request;
         let Some(attempt) = &mut self.attempt else { return Ok(false) };
         let owner = owner.expect("only the save of an owner has attempts");
@@ -178,7 +175,7 @@ impl Save<'_> {
     }
 
     /// Reports a snapshot that the archive links, if the Job allows that. Its manifest may name no owner, as before 0.4.
-    async fn accept_linked(&mut self) -> Result<bool, CommandError> {
+    async fn accept_linked(&mut self) -> Result<bool, SnapshotError> {
         let SaveRequest { place, archive, keyring, accepts_linked, .. } = *self.request;
         let Some(archive) = archive.filter(|_| accepts_linked) else { return Ok(false) };
         // If the archive cannot be read, the save reports why.
@@ -195,7 +192,7 @@ impl Save<'_> {
     /// Reports an existing snapshot of a stopped member, if this Job would save exactly the same bytes.
     ///
     /// The Job that goes back to a former cluster saves to its scratch directory, which outlives the pod if it is a PVC.
-    async fn accept_equal(&mut self) -> Result<bool, CommandError> {
+    async fn accept_equal(&mut self) -> Result<bool, SnapshotError> {
         let SaveRequest { source, place, keyring, owner, signs, .. } = *self.request;
         let is_scratch_file = keyring.is_empty() && owner.is_none();
         let is_stopped = matches!(source, SaveSource::Stopped { .. });
@@ -217,7 +214,7 @@ impl Save<'_> {
     }
 
     /// Stores a new snapshot, then its manifest, and then its link.
-    async fn store(&mut self) -> Result<(), CommandError> {
+    async fn store(&mut self) -> Result<(), SnapshotError> {
         let SaveRequest { place, archive, keyring, mode, owner, etcd_version, .. } = *self.request;
         // The snapshot ranks above all that the archive has before the snapshot begins.
         let seen = match archive {
@@ -238,7 +235,7 @@ impl Save<'_> {
         let image = image.downloaded_with(origin.as_ref().and_then(|origin| origin.matched_digest));
         let summary = check(&image, place)?;
         if let Some(path) = corrupt_dir.clone().filter(|_| summary.keys == 0) {
-            return Err(SnapshotError::NoKeys { path }.into());
+            return Err(SnapshotError::NoKeys { path });
         }
         self.report.findings.bump = self.request.bump_hashes(&image)?;
         let part = draft.finish()?;
@@ -284,13 +281,13 @@ impl Save<'_> {
             add_link(archive, base).await?;
         }
         match corrupt_dir {
-            Some(path) => Err(SnapshotError::Incomplete { place: place.to_string(), path }.into()),
+            Some(path) => Err(SnapshotError::Incomplete { place: place.to_string(), path }),
             None => Ok(()),
         }
     }
 
     /// Writes a snapshot of the source, in the format of the requested version of etcd.
-    async fn write_converted(&self, file: &LocalFile) -> Result<Written, CommandError> {
+    async fn write_converted(&self, file: &LocalFile) -> Result<Written, SnapshotError> {
         let SaveRequest { place, keyring, etcd_version, .. } = *self.request;
         let Some(version) = etcd_version else { return self.write(file).await };
         let scratch = scratch(place, keyring)?;
@@ -303,7 +300,7 @@ impl Save<'_> {
     }
 
     /// Writes a snapshot of the source.
-    async fn write(&self, file: &LocalFile) -> Result<Written, CommandError> {
+    async fn write(&self, file: &LocalFile) -> Result<Written, SnapshotError> {
         match self.request.source {
             SaveSource::Running(cluster) => {
                 Ok(Written { origin: Some(cluster.download(file).await?), corrupt_dir: None })
@@ -322,7 +319,7 @@ impl Save<'_> {
         data_dir: &Path,
         wal_dir: Option<&Path>,
         target: &LocalFile,
-    ) -> Result<bool, CommandError> {
+    ) -> Result<bool, SnapshotError> {
         let fs = self.host.disk();
         let is_job = self.request.signs.is_job();
         let mut salvaged =
@@ -379,7 +376,7 @@ impl Save<'_> {
         &mut self,
         manifest: &Manifest,
         staleness: Option<String>,
-    ) -> Result<(), CommandError> {
+    ) -> Result<(), SnapshotError> {
         assert_eq!(staleness.is_some(), manifest.may_be_stale, "the user learns of each mark");
         let place = self.request.place;
         let Summary { revision: of_last_row, keys, size_bytes, .. } = manifest.summary;
@@ -426,7 +423,7 @@ impl Save<'_> {
 }
 
 impl SaveRequest<'_> {
-    fn bump_hashes(&self, image: &Image) -> Result<Option<BumpHashes>, CommandError> {
+    fn bump_hashes(&self, image: &Image) -> Result<Option<BumpHashes>, SnapshotError> {
         self.bump_hasher.map_or(Ok(None), |hash| hash(image))
     }
 }
@@ -435,7 +432,7 @@ impl SaveRequest<'_> {
 async fn add_link(
     archive: &Archive,
     base: Result<PendingBase, ArchiveError>,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let added = async {
         let PendingBase { name, link, seen } = base?;
         archive.add_link(&name, &link, &seen).await
@@ -458,7 +455,7 @@ fn provenance(
 }
 
 /// Returns the file for a snapshot before its conversion. It lies beside a plain target, because TMPDIR may be small.
-fn scratch(target: &Location, keyring: &Keyring) -> Result<LocalFile, CommandError> {
+fn scratch(target: &Location, keyring: &Keyring) -> Result<LocalFile, SnapshotError> {
     let Location::File(path) = target else { return Ok(LocalFile::unnamed()?) };
     if !keyring.is_empty() {
         return Ok(LocalFile::unnamed()?);

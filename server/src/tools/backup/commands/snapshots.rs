@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use quorate_proto::jobs::{Report, WarningKind};
 
-use super::error::{CommandError, SnapshotError, archive_failed, cannot_open, failed};
+use super::error::{SnapshotError, archive_failed, cannot_open, failed};
 use super::wrapping::Wrapping;
 use super::{Host, add_warning};
 use crate::logic::mvcc::{self, RowKey};
@@ -28,7 +28,7 @@ const NO_ARCHIVE: &str = "it is a single file, such as a snapshot, but an archiv
                           follow` writes; give a directory or the URL of a prefix";
 
 /// Returns the archive at a location, unless that location is a snapshot. Sends no request.
-pub(crate) fn archive_at(location: &Location, keyring: &Keyring) -> Result<Archive, CommandError> {
+pub(crate) fn archive_at(location: &Location, keyring: &Keyring) -> Result<Archive, SnapshotError> {
     let refused = |reason: &str| Err(ArchiveError::Refused(reason.to_owned()));
     let archive = match location {
         Location::File(path) if path.is_file() => refused(NO_ARCHIVE),
@@ -45,7 +45,7 @@ pub(crate) async fn fetch(
     host: &dyn Host,
     place: &Location,
     keyring: &Keyring,
-) -> Result<LocalFile, CommandError> {
+) -> Result<LocalFile, SnapshotError> {
     plaintext(fetch_stored(host, place).await?, place, keyring)
 }
 
@@ -54,7 +54,7 @@ pub(crate) async fn fetch_marked(
     host: &dyn Host,
     place: &Location,
     keyring: &Keyring,
-) -> Result<(LocalFile, Marks), CommandError> {
+) -> Result<(LocalFile, Marks), SnapshotError> {
     let stored = fetch_stored(host, place).await?;
     // The snapshot has arrived, and may be needed urgently. So an outage that begins now must not fail a restore.
     let marks = place.marks(stored.path()).await.unwrap_or_else(|error| {
@@ -69,8 +69,8 @@ pub(crate) async fn fetch_marked(
 pub(super) async fn fetch_stored(
     host: &dyn Host,
     place: &Location,
-) -> Result<LocalFile, CommandError> {
-    place.fetch(&mut *host.progress("Downloaded")).await.map_err(CommandError::Snapshot)
+) -> Result<LocalFile, SnapshotError> {
+    place.fetch(&mut *host.progress("Downloaded")).await.map_err(SnapshotError::Snapshot)
 }
 
 /// Decrypts the stored bytes of the snapshot at `place`, if they are encrypted.
@@ -78,13 +78,13 @@ pub(super) fn plaintext(
     mut file: LocalFile,
     place: &Location,
     keyring: &Keyring,
-) -> Result<LocalFile, CommandError> {
+) -> Result<LocalFile, SnapshotError> {
     let is_encrypted = is_encrypted_file(file.path()).map_err(cannot_open(place))?;
     if is_encrypted {
         let plain = LocalFile::unnamed()?;
         let target = File::create(plain.path()).map_err(DecryptError::Io);
         let decrypted = target.and_then(|target| keyring.decrypt_file(file.path(), &target));
-        decrypted.map_err(|error| CommandError::Decrypt { place: place.to_string(), error })?;
+        decrypted.map_err(|error| SnapshotError::Decrypt { place: place.to_string(), error })?;
         file = plain;
     }
     let Some(wrapping) = Wrapping::of_file(file.path()).map_err(cannot_open(place))? else {
@@ -104,7 +104,7 @@ pub(super) fn plaintext(
     Err(failed(&format!("read {place}"))(io::Error::other(reason)))
 }
 
-pub(crate) fn open(path: &Path, place: &Location) -> Result<Image, CommandError> {
+pub(crate) fn open(path: &Path, place: &Location) -> Result<Image, SnapshotError> {
     let file = open_read_only(path).map_err(cannot_open(place))?;
     let image = Image::open(file, &PathBuf::from(place.to_string()))?;
     image.check_buckets()?;
@@ -127,7 +127,7 @@ pub(crate) async fn verify(
     host: &dyn Host,
     place: &Location,
     keyring: &Keyring,
-) -> Result<Summary, CommandError> {
+) -> Result<Summary, SnapshotError> {
     let (file, marks) = fetch_marked(host, place, keyring).await?;
     let image = open(file.path(), place)?;
     image.check_digest()?;
@@ -142,7 +142,7 @@ pub(crate) async fn verify(
 }
 
 /// Checks the digest and all rows.
-pub(crate) fn check(image: &Image, place: &Location) -> Result<Summary, CommandError> {
+pub(crate) fn check(image: &Image, place: &Location) -> Result<Summary, SnapshotError> {
     let name = place.to_string();
     // Both read the whole file. Side by side, they share the pages of a file that exceeds the page cache.
     std::thread::scope(|scope| {
@@ -153,7 +153,7 @@ pub(crate) fn check(image: &Image, place: &Location) -> Result<Summary, CommandE
 }
 
 /// Reads all records, and decodes each row. Errors call the snapshot `path`.
-pub(crate) fn summarize(image: &Image, path: &str) -> Result<Summary, CommandError> {
+pub(crate) fn summarize(image: &Image, path: &str) -> Result<Summary, SnapshotError> {
     let mut summary = Summary { size_bytes: image.used_bytes(), ..Summary::default() };
     let damaged =
         |key: &Bytes| SnapshotError::Row { path: path.to_owned(), key: format!("{key:?}") };
@@ -202,7 +202,7 @@ pub(crate) struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    pub(crate) fn new(part: LocalFile, keyring: &'a Keyring) -> Result<Self, CommandError> {
+    pub(crate) fn new(part: LocalFile, keyring: &'a Keyring) -> Result<Self, SnapshotError> {
         let plain = if keyring.is_empty() { None } else { Some(LocalFile::unnamed()?) };
         Ok(Self { part, plain, keyring })
     }
@@ -212,7 +212,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the file to store.
-    pub(crate) fn finish(self) -> Result<LocalFile, CommandError> {
+    pub(crate) fn finish(self) -> Result<LocalFile, SnapshotError> {
         assert_eq!(
             self.plain.is_none(),
             self.keyring.is_empty(),
@@ -246,7 +246,7 @@ pub(crate) fn convert(
     place: &Location,
     version: EtcdVersion,
     target: &LocalFile,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     // etcd ignores the mark, and would serve the keys without a login.
     if has_lost_users(image)? {
         return Err(BackupRestoreError::LostUsers.into());
@@ -268,7 +268,7 @@ pub(crate) fn say_next_step(
     host: &dyn Host,
     version: EtcdVersion,
     keyring: &Keyring,
-) -> Result<(), CommandError> {
+) -> Result<(), SnapshotError> {
     let first =
         if keyring.is_empty() { "Restore" } else { "Decrypt it with `age -d`, and restore" };
     host.say(&format!("{first} it with `etcdutl snapshot restore` of etcd {version}."))

@@ -10,7 +10,7 @@ use super::disk::Disk;
 use super::faults::Fault;
 use super::invariants::{Checked, Retained, UNREFUSED, at_once, violation};
 use super::model::Model;
-use super::pods::{Attempts, Pod, text_of};
+use super::pods::{Attempts, Pod};
 use super::process::poll;
 use super::readers::{self, Restored};
 use super::restores::{Named, NamedRestoreJob};
@@ -20,7 +20,7 @@ use super::store::{Memory, TARGET, pause};
 use super::{Violation, World};
 use crate::tools::backup::archive::{Archive, ArchiveError, Point, Reader, Target, merge};
 use crate::tools::backup::commands::delete::{ArchiveChoice, DeleteRequest, delete};
-use crate::tools::backup::commands::error::{CommandError, SnapshotError, archive_failed};
+use crate::tools::backup::commands::error::{SnapshotError, archive_failed};
 use crate::tools::backup::commands::retry::JobSigns;
 use crate::tools::backup::location::{Folder, LocationError};
 
@@ -49,7 +49,7 @@ pub(super) enum Deleter {
 }
 
 struct Job {
-    task: LocalBoxFuture<'static, Result<Done, CommandError>>,
+    task: LocalBoxFuture<'static, Result<Done, SnapshotError>>,
     /// Whether only a failed request may end the job with an error.
     is_demanded: bool,
 }
@@ -144,7 +144,7 @@ impl World<'_> {
     fn push(
         &mut self,
         is_demanded: bool,
-        task: impl Future<Output = Result<Done, CommandError>> + 'static,
+        task: impl Future<Output = Result<Done, SnapshotError>> + 'static,
     ) {
         self.jobs.running.push(Job { task: Box::pin(task), is_demanded });
     }
@@ -359,7 +359,7 @@ impl World<'_> {
 
     fn finish_job(
         &mut self,
-        result: Result<Done, CommandError>,
+        result: Result<Done, SnapshotError>,
         is_demanded: bool,
     ) -> Result<(), Violation> {
         match result {
@@ -370,21 +370,19 @@ impl World<'_> {
                 self.check_state(&Model::of(&self.shared.clone()), &restored)?
             }
             Err(
-                CommandError::Archive {
+                SnapshotError::Archive {
                     error: ArchiveError::Location(error @ LocationError::Object { .. }),
                     ..
                 }
-                | CommandError::Snapshot(error @ LocationError::Object { .. })
-                | CommandError::Released(SnapshotError::Location(
-                    error @ LocationError::Object { .. },
-                )),
+                | SnapshotError::Snapshot(error @ LocationError::Object { .. })
+                | SnapshotError::Location(error @ LocationError::Object { .. }),
             ) => {
                 (self.trace)(format_args!("a request of a job has failed: {error}"));
             }
             Err(error) if is_demanded => {
-                violation(UNREFUSED, format!("a job has failed: {}", text_of(error)))?
+                violation(UNREFUSED, format!("a job has failed: {error}"))?
             }
-            Err(error) => (self.trace)(format_args!("a job has failed: {}", text_of(error))),
+            Err(error) => (self.trace)(format_args!("a job has failed: {error}")),
         }
         Ok(())
     }

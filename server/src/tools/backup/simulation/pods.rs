@@ -24,7 +24,7 @@ use super::store::{ARCHIVE, Memory, Requests, pause};
 use crate::storage::fs::SharedFs;
 use crate::tools::backup::archive::{self, Archive};
 use crate::tools::backup::commands::Host;
-use crate::tools::backup::commands::error::{CommandError, SnapshotError};
+use crate::tools::backup::commands::error::SnapshotError;
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::{Location, Progress};
 
@@ -80,7 +80,7 @@ impl Pod {
 }
 
 impl Host for Pod {
-    fn say(&self, _: &str) -> Result<(), CommandError> {
+    fn say(&self, _: &str) -> Result<(), SnapshotError> {
         Ok(())
     }
 
@@ -112,11 +112,6 @@ impl Host for Pod {
     }
 }
 
-/// Returns the text of an error for the event log.
-pub(super) fn text_of(error: CommandError) -> String {
-    SnapshotError::from(error).to_string()
-}
-
 /// The command of a Job, and the model's expectations of each of its attempts.
 pub(super) trait JobSpec {
     /// The name of the command in the event log.
@@ -126,13 +121,13 @@ pub(super) trait JobSpec {
     /// Returns the volume that the attempts share, if the command writes to one.
     fn volume(&self) -> Option<&Disk>;
 
-    async fn attempt(&self, pod: &Pod) -> Result<Self::Done, CommandError>;
+    async fn attempt(&self, pod: &Pod) -> Result<Self::Done, SnapshotError>;
 
     /// Checks the result of an attempt that has just succeeded, even if Kubernetes no longer waits for it.
     fn check_done(&self, done: &Self::Done) -> Checked;
 
     /// Checks that an attempt may fail. It `has_overlapped` if another attempt ran at the same time.
-    fn check_failure(&self, error: CommandError, pod: &Pod, has_overlapped: bool) -> Checked;
+    fn check_failure(&self, error: SnapshotError, pod: &Pod, has_overlapped: bool) -> Checked;
 }
 
 /// The fate of an attempt whose result Kubernetes will not see. The attempt may also end before this fate meets it.
@@ -173,7 +168,7 @@ impl Eviction {
 struct Attempt<'a, T> {
     number: u32,
     pod: Rc<Pod>,
-    task: LocalBoxFuture<'a, Result<T, CommandError>>,
+    task: LocalBoxFuture<'a, Result<T, SnapshotError>>,
     eviction: Option<Eviction>,
     steps: u32,
     /// The step of the Job from which this attempt runs again.

@@ -12,7 +12,7 @@ use crate::storage::etcd::read_users;
 use crate::tools::backup::archive::{
     Archive, ArchiveError, Event, Excerpt, Point, Snapshot, Target, TimelineId,
 };
-use crate::tools::backup::commands::error::{CommandError, archive_failed};
+use crate::tools::backup::commands::error::{SnapshotError, archive_failed};
 use crate::tools::backup::commands::snapshots::{archive_at, fetch};
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::survey::Backup;
@@ -74,7 +74,7 @@ pub(super) async fn restore_backup(
     keyring: &Keyring,
     backup: &Backup,
     is_chosen: bool,
-) -> Result<Restored, CommandError> {
+) -> Result<Restored, SnapshotError> {
     let place = pod.target.join(&backup.name);
     let restored = match backup.archived_cluster() {
         Some(cluster) => resume_cluster(&archive_at(&place, keyring)?, cluster, is_chosen).await,

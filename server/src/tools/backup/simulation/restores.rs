@@ -11,7 +11,7 @@ use super::OWNER;
 use super::cluster::BUMP;
 use super::disk::Disk;
 use super::invariants::{Checked, RIGHT, UNREFUSED, at_once, violation};
-use super::pods::{JobSpec, Pod, text_of};
+use super::pods::{JobSpec, Pod};
 use super::process::Shared;
 use super::readers::keys_of;
 use super::store::{ARCHIVE, TARGET, file_of};
@@ -24,7 +24,7 @@ use crate::storage::fs::SharedFs;
 use crate::storage::wal::{Wal, WalOptions};
 use crate::tools::backup::archive::{ArchiveError, Snapshot, Target, TimelineId};
 use crate::tools::backup::commands::Host as _;
-use crate::tools::backup::commands::error::{CommandError, SnapshotError};
+use crate::tools::backup::commands::error::SnapshotError;
 use crate::tools::backup::commands::restore::{RestoreRequest, RestoreSource, restore};
 use crate::tools::backup::commands::resume::{Backups, ResumeRequest, resume};
 use crate::tools::backup::commands::retry::{Created, RestoreAttempt, RestoreJob};
@@ -65,7 +65,11 @@ fn setup(pod: &Pod, cluster_id: u64) -> Setup {
     }
 }
 
-async fn begin(pod: &Pod, choice: String, is_chosen: bool) -> Result<RestoreAttempt, CommandError> {
+async fn begin(
+    pod: &Pod,
+    choice: String,
+    is_chosen: bool,
+) -> Result<RestoreAttempt, SnapshotError> {
     let data_dir = Path::new(DATA_DIR);
     let job =
         RestoreJob { data_dir, wal_dir: None, is_lone: true, choice: vec![choice], is_chosen };
@@ -127,7 +131,7 @@ pub(super) struct NamedRestoreJob {
 }
 
 impl NamedRestoreJob {
-    async fn restore(&self, pod: &Pod, attempt: &RestoreAttempt) -> Result<Created, CommandError> {
+    async fn restore(&self, pod: &Pod, attempt: &RestoreAttempt) -> Result<Created, SnapshotError> {
         let mut place = pod.target.join(ARCHIVE);
         let archive = &archive_at(&place, &self.keyring)?;
         let source = match &self.named {
@@ -204,7 +208,7 @@ impl JobSpec for NamedRestoreJob {
         Some(&self.volume)
     }
 
-    async fn attempt(&self, pod: &Pod) -> Result<Created, CommandError> {
+    async fn attempt(&self, pod: &Pod) -> Result<Created, SnapshotError> {
         let attempt = begin(pod, format!("{:?}", self.named), false).await?;
         self.restore(pod, &attempt).await
     }
@@ -222,21 +226,19 @@ impl JobSpec for NamedRestoreJob {
     }
 
     /// Other checks say when a backup may be unreadable. Here no attempt may fail at what an earlier attempt has left.
-    fn check_failure(&self, error: CommandError, _: &Pod, _: bool) -> Checked {
+    fn check_failure(&self, error: SnapshotError, _: &Pod, _: bool) -> Checked {
         let is_of_volume = match &error {
-            CommandError::Released(SnapshotError::Restore(cause))
-            | CommandError::Archive { error: ArchiveError::Restore(cause), .. } => {
+            SnapshotError::Restore(cause)
+            | SnapshotError::Archive { error: ArchiveError::Restore(cause), .. } => {
                 !matches!(cause, BackupRestoreError::Image(_))
             }
-            CommandError::Released(SnapshotError::Stopped(_)) => true,
+            SnapshotError::Stopped(_) => true,
             // After a fault, the same name may stand for other content.
-            CommandError::Occupied { .. } => self.shared.ledger.borrow().hit.len() == self.hits,
+            SnapshotError::Occupied { .. } => self.shared.ledger.borrow().hit.len() == self.hits,
             _ => false,
         };
         match is_of_volume {
-            true => {
-                violation(UNREFUSED, format!("the restore of {:?}: {}", self.named, text_of(error)))
-            }
+            true => violation(UNREFUSED, format!("the restore of {:?}: {error}", self.named)),
             false => Ok(()),
         }
     }
@@ -263,7 +265,7 @@ impl JobSpec for ResumeJob {
         Some(&self.volume)
     }
 
-    async fn attempt(&self, pod: &Pod) -> Result<Created, CommandError> {
+    async fn attempt(&self, pod: &Pod) -> Result<Created, SnapshotError> {
         let attempt = begin(pod, "resume".to_owned(), self.chosen.is_some()).await?;
         let request = ResumeRequest {
             backups: backups(pod, &self.keyring),
@@ -282,11 +284,9 @@ impl JobSpec for ResumeJob {
         check_member(&self.volume, created, |keys| Some(keys) == self.keys.as_ref())
     }
 
-    fn check_failure(&self, error: CommandError, _: &Pod, _: bool) -> Checked {
+    fn check_failure(&self, error: SnapshotError, _: &Pod, _: bool) -> Checked {
         match self.keys {
-            Some(_) => {
-                violation(UNREFUSED, format!("the start of {}: {}", self.cluster, text_of(error)))
-            }
+            Some(_) => violation(UNREFUSED, format!("the start of {}: {error}", self.cluster)),
             None => Ok(()),
         }
     }

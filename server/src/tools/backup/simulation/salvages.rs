@@ -12,12 +12,12 @@ use quorate_proto::jobs::Report;
 
 use super::disk::Disk;
 use super::invariants::{Checked, UNREFUSED, at_once, violation};
-use super::pods::{Attempts, JobSpec, Pod, text_of};
+use super::pods::{Attempts, JobSpec, Pod};
 use super::process::Shared;
 use super::restores::{DATA_DIR, read_member, read_snapshot};
 use super::saves::{JOB_OF_USER, SAVED, UNTAKEN, request_from};
 use super::store::{Store, TARGET};
-use crate::tools::backup::commands::error::CommandError;
+use crate::tools::backup::commands::error::SnapshotError;
 use crate::tools::backup::commands::retry::JobSigns;
 use crate::tools::backup::commands::save::{SaveRequest, SaveSource, save};
 use crate::tools::backup::encryption::Keyring;
@@ -63,7 +63,7 @@ impl JobSpec for SalvageJob {
         Some(&self.volume)
     }
 
-    async fn attempt(&self, pod: &Pod) -> Result<Report, CommandError> {
+    async fn attempt(&self, pod: &Pod) -> Result<Report, SnapshotError> {
         let source = SaveSource::Stopped { data_dir: Path::new(DATA_DIR), wal_dir: None };
         let place = pod.target.join(NAME);
         let keyring = Keyring::default();
@@ -89,7 +89,7 @@ impl JobSpec for SalvageJob {
     }
 
     /// All attempts read the same files, so each must succeed, even beside another one.
-    fn check_failure(&self, error: CommandError, _: &Pod, _: bool) -> Checked {
-        violation(UNREFUSED, format!("the save of a stopped member: {}", text_of(error)))
+    fn check_failure(&self, error: SnapshotError, _: &Pod, _: bool) -> Checked {
+        violation(UNREFUSED, format!("the save of a stopped member: {error}"))
     }
 }

@@ -9,12 +9,12 @@ use quorate_proto::jobs::{Report, WarningKind};
 use super::disk::Disk;
 use super::invariants::{Checked, UNREFUSED, at_once, violation};
 use super::model::{Download, Reading};
-use super::pods::{JobSpec, Pod, text_of};
+use super::pods::{JobSpec, Pod};
 use super::process::Shared;
 use super::store::{Requests, TARGET, file_of, pause};
 use super::{OWNER, SAVER};
 use crate::tools::backup::archive::ArchiveError;
-use crate::tools::backup::commands::error::{CommandError, SnapshotError};
+use crate::tools::backup::commands::error::SnapshotError;
 use crate::tools::backup::commands::retry::JobSigns;
 use crate::tools::backup::commands::save::{SaveRequest, SaveSource, save};
 use crate::tools::backup::commands::snapshots::PRIVATE_MODE;
@@ -46,7 +46,7 @@ impl<F: Fn() -> Sent> RunningCluster for SendingMember<F> {
     fn download<'a>(
         &'a self,
         file: &'a LocalFile,
-    ) -> LocalBoxFuture<'a, Result<Origin, CommandError>> {
+    ) -> LocalBoxFuture<'a, Result<Origin, SnapshotError>> {
         Box::pin(async {
             let Sent { bytes, cluster, time_ms, has_quorum } = (self.0)();
             pause().await;
@@ -139,7 +139,7 @@ impl SaveJob {
     }
 
     /// Returns whether the earlier attempts have left a snapshot that justifies this error of `pod`.
-    fn is_beyond_retry(&self, error: &CommandError, pod: &Pod) -> bool {
+    fn is_beyond_retry(&self, error: &SnapshotError, pod: &Pod) -> bool {
         let ledger = self.shared.ledger.borrow();
         let journal = &self.shared.store.journal.borrow()[..pod.began_tick];
         let downloads = ledger.downloads_of(&self.location);
@@ -149,10 +149,7 @@ impl SaveJob {
             return false;
         }
         let was_linked = journal.iter().any(|(_, name)| is_link(name));
-        let is_taken = matches!(
-            error,
-            CommandError::Released(SnapshotError::Location(LocationError::Exists(_)))
-        );
+        let is_taken = matches!(error, SnapshotError::Location(LocationError::Exists(_)));
         match self.proofs {
             Proofs::None => return is_taken,
             Proofs::Link => return is_taken && !was_linked,
@@ -168,7 +165,7 @@ impl SaveJob {
         // The attempt could not list the archive or store its record, so nothing tells the name of the link.
         let lacks_base = !was_linked && record.is_none_or(|record| record["base"].is_null());
         let is_unlinked =
-            matches!(error, CommandError::Archive { error: ArchiveError::Refused(_), .. });
+            matches!(error, SnapshotError::Archive { error: ArchiveError::Refused(_), .. });
         has_lost_facts && (is_taken && lacks_proof || is_unlinked && lacks_base)
     }
 
@@ -198,7 +195,7 @@ impl JobSpec for SaveJob {
         None
     }
 
-    async fn attempt(&self, pod: &Pod) -> Result<Report, CommandError> {
+    async fn attempt(&self, pod: &Pod) -> Result<Report, SnapshotError> {
         self.requests.borrow_mut().push(Rc::clone(&pod.requests));
         let member = SendingMember(|| {
             let is_retry = !self.shared.ledger.borrow().downloads_of(&self.location).is_empty();
@@ -270,15 +267,15 @@ impl JobSpec for SaveJob {
     }
 
     /// An attempt that runs alone and has no failed request must succeed, wherever the earlier attempts were killed.
-    fn check_failure(&self, error: CommandError, pod: &Pod, has_overlapped: bool) -> Checked {
+    fn check_failure(&self, error: SnapshotError, pod: &Pod, has_overlapped: bool) -> Checked {
         let ledger = self.shared.ledger.borrow();
         let has_outage = pod.requests.has_failed.get();
         let needs_archive =
-            self.proofs == Proofs::Link || matches!(error, CommandError::Archive { .. });
+            self.proofs == Proofs::Link || matches!(error, SnapshotError::Archive { .. });
         let is_damaged = self.is_hit() || needs_archive && !ledger.hit.is_empty();
         if has_overlapped || has_outage || is_damaged || self.is_beyond_retry(&error, pod) {
             return Ok(());
         }
-        violation(UNREFUSED, format!("the save of {}: {}", self.location, text_of(error)))
+        violation(UNREFUSED, format!("the save of {}: {error}", self.location))
     }
 }

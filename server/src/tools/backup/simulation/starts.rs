@@ -12,7 +12,7 @@ use super::disk::Disk;
 use super::expected::LAG_MS;
 use super::invariants::{Checked, NEWEST, RIGHT, UNREFUSED, at_once, violation};
 use super::model::{Model, Object};
-use super::pods::{Attempts, JobSpec as _, Pod, text_of};
+use super::pods::{Attempts, JobSpec as _, Pod};
 use super::readers::{self, Restored};
 use super::restores::{Keys, ResumeJob, UNACCEPTED, backups};
 use super::saves::{SendingMember, Sent, plain_request};
@@ -183,7 +183,7 @@ impl World<'_> {
         let backup = match at_once(dry_run(&pod, backups(&pod, &self.keyring), None, &mut report)) {
             Ok(Some(backup)) => backup,
             Ok(None) => return Ok(Start::Empty),
-            Err(error) => return Ok(Start::Refused(text_of(error))),
+            Err(error) => return Ok(Start::Refused(error.to_string())),
         };
         match at_once(readers::restore_backup(&pod, &self.keyring, &backup, false)) {
             Ok(restored) if report.keys == Some(restored.keys.len() as u64) => {

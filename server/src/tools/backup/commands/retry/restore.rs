@@ -41,7 +41,7 @@ use crate::storage::fs::SharedFs;
 use crate::storage::wal::{Position, Wal};
 use crate::tools::backup::archive::{Archive, Point, TimelineId};
 use crate::tools::backup::commands::Host;
-use crate::tools::backup::commands::error::CommandError;
+use crate::tools::backup::commands::error::SnapshotError;
 use crate::tools::backup::{RestoreOptions, last_entry};
 
 const DIRECTORY_SUFFIX: &str = ".job";
@@ -142,7 +142,7 @@ struct Job {
 
 impl RestoreAttempt {
     /// Waits for an earlier attempt, and looks for its member. Fails if the data directory has any other member.
-    pub(crate) async fn begin(host: &dyn Host, job: RestoreJob<'_>) -> Result<Self, CommandError> {
+    pub(crate) async fn begin(host: &dyn Host, job: RestoreJob<'_>) -> Result<Self, SnapshotError> {
         let RestoreJob { data_dir, wal_dir, is_lone, choice, is_chosen } = job;
         let Some(directory) = directory_beside(data_dir).filter(|_| is_lone) else {
             return Ok(Self::default());
@@ -226,7 +226,7 @@ impl RestoreAttempt {
         source: String,
         content: Content,
         options: RestoreOptions,
-    ) -> Result<Option<Created>, CommandError> {
+    ) -> Result<Option<Created>, SnapshotError> {
         let Some(job) = &self.job else {
             assert!(self.earlier.is_none(), "only a Job looks for an earlier member");
             return Ok(None);
@@ -270,13 +270,13 @@ impl RestoreAttempt {
     }
 
     /// Returns the error for a member that this Job must neither accept nor replace.
-    pub(crate) fn refusal(data_dir: &Path, reason: &str) -> CommandError {
-        CommandError::Occupied { data_dir: data_dir.to_owned(), reason: reason.to_owned() }
+    pub(crate) fn refusal(data_dir: &Path, reason: &str) -> SnapshotError {
+        SnapshotError::Occupied { data_dir: data_dir.to_owned(), reason: reason.to_owned() }
     }
 }
 
 impl Earlier {
-    fn differs(&self, data_dir: &Path) -> CommandError {
+    fn differs(&self, data_dir: &Path) -> SnapshotError {
         let origin = match &self.task.content {
             Content::Nothing => "without keys".to_owned(),
             Content::Snapshot(_) => format!("from {}", self.task.source),
@@ -304,7 +304,7 @@ async fn find_earlier(
     identity: Identity,
     data_dir: &Path,
     wal_dir: Option<&Path>,
-) -> Result<Earlier, CommandError> {
+) -> Result<Earlier, SnapshotError> {
     let fs = &host.disk();
     let record = read_whole(fs, record).map_err(RecoverError::from)?;
     let record = record
@@ -326,7 +326,7 @@ async fn find_earlier(
 }
 
 /// Takes the last steps of a creation. The earlier attempt may have been killed before its identity was durable.
-fn finish_creation(fs: &SharedFs, setup: &Setup, identity: &Identity) -> Result<(), CommandError> {
+fn finish_creation(fs: &SharedFs, setup: &Setup, identity: &Identity) -> Result<(), SnapshotError> {
     let finish = || -> Result<bool, RecoverError> {
         let wal_dir = setup.wal_dir.as_deref();
         let data_dir = DataDir::open_for_restore(fs.clone(), &setup.data_dir, wal_dir)?;

@@ -36,7 +36,7 @@ use serde::{Deserialize, Serialize};
 use super::JobSigns;
 use crate::tools::backup::archive::{BaseName, End, Link, Seen};
 use crate::tools::backup::commands::Host;
-use crate::tools::backup::commands::error::{CommandError, cannot_open, failed};
+use crate::tools::backup::commands::error::{SnapshotError, cannot_open, failed};
 use crate::tools::backup::commands::snapshots::fetch_stored;
 use crate::tools::backup::location::{
     Folder, LocalFile, Location, Manifest, Provenance, Retries, digest_of,
@@ -188,7 +188,7 @@ impl<'a> SaveAttempt<'a> {
         &mut self,
         owner: &str,
         is_encrypted: bool,
-    ) -> Result<Option<EarlierSave>, CommandError> {
+    ) -> Result<Option<EarlierSave>, SnapshotError> {
         // The save reports an unusable target with better advice.
         if !matches!(self.folder.size(&self.name).await, Ok(Some(_))) {
             return Ok(None);
@@ -226,7 +226,7 @@ impl<'a> SaveAttempt<'a> {
     }
 
     /// Stores [`EarlierSave::missing_manifest`] in a bucket.
-    pub(crate) async fn put_manifest(&self, text: String) -> Result<(), CommandError> {
+    pub(crate) async fn put_manifest(&self, text: String) -> Result<(), SnapshotError> {
         Ok(put_once(&self.folder, &self.manifest_name(), text.into()).await?)
     }
 
@@ -234,7 +234,7 @@ impl<'a> SaveAttempt<'a> {
     ///
     /// An attempt with an older image deletes its snapshot again if it could store neither its record nor its manifest.
     /// If the cluster is idle, the record of another attempt has the same digest, and makes that snapshot look acceptable.
-    pub(crate) async fn check_stored(&self) -> Result<(), CommandError> {
+    pub(crate) async fn check_stored(&self) -> Result<(), SnapshotError> {
         if self.folder.size(&self.name).await?.is_some() {
             return Ok(());
         }
@@ -266,7 +266,7 @@ impl<'a> SaveAttempt<'a> {
     }
 
     /// Returns `None` for an object that is missing, or has another form.
-    async fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, CommandError> {
+    async fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, SnapshotError> {
         let json = self.folder.get(name, 0, RECORD_BYTES_MAX).await?;
         Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
     }
