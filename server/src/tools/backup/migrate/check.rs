@@ -1,6 +1,6 @@
 //! Finds, before any change, why a migration would fail, lose data, or leave a member that cannot start.
 
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::Path;
 
 use super::{Goal, MigrateError, Migration, space, swap};
@@ -16,9 +16,9 @@ use crate::tools::backup::restore::{Contents, RestoreOptions, revision_of};
 
 const V2_REMEDY: &str = "copy the data that you need to the v3 API, and add --quorate-drop-v2";
 
-/// Why the data of a member is refused. [`MigrateError::Io`] carries it, because that released enum cannot grow.
+/// Why the migration of a member is refused.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Refusal {
+pub enum Refusal {
     #[error("it has {0} of etcd's v2 API, which a migration drops; {V2_REMEDY}")]
     V2Data(String),
     #[error("it may have data of etcd's v2 API, which cannot be read ({0}); {V2_REMEDY}")]
@@ -31,19 +31,21 @@ pub(super) enum Refusal {
     Doubtful(u64),
     #[error("this member was removed from its cluster; add it again, with an empty data directory")]
     Removed,
+    #[error("{0}")]
+    OtherSystem(String),
 }
 
 impl Refusal {
     pub(super) fn exit_code(&self) -> u8 {
         match self {
             Self::Removed => exit::REMOVED,
-            _ => exit::ETCD,
+            Self::OtherSystem(_) => exit::SETTING,
+            Self::V2Data(_) | Self::V2Unreadable(_) | Self::Doubtful(_) => exit::ETCD,
         }
     }
 
-    fn of(self, setup: &Setup) -> MigrateError {
-        let path = setup.data_dir.clone();
-        MigrateError::Io { action: "migrate", path, error: io::Error::other(self) }
+    pub(super) fn of(self, setup: &Setup) -> MigrateError {
+        MigrateError::Refused { path: setup.data_dir.clone(), refusal: self }
     }
 }
 

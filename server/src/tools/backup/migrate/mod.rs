@@ -58,6 +58,8 @@ pub enum MigrateError {
         path.display()
     )]
     OtherDisk { path: PathBuf },
+    #[error("cannot migrate {}: {refusal}; repair the cause, and repeat the migration", path.display())]
+    Refused { path: PathBuf, refusal: Refusal },
 }
 
 impl MigrateError {
@@ -69,16 +71,7 @@ impl MigrateError {
             Self::DataDir(error) => error.exit_code(),
             Self::Write(BackupRestoreError::Member(error)) => error.exit_code(),
             Self::Write(BackupRestoreError::Image(_)) | Self::Recreated { .. } => exit::ETCD,
-            Self::Io { error, .. }
-                if let Some(refusal) = error.get_ref().and_then(|it| it.downcast_ref()) =>
-            {
-                Refusal::exit_code(refusal)
-            }
-            Self::Io { error, .. }
-                if error.get_ref().is_some_and(|cause| cause.is::<platform::NeedsLinux>()) =>
-            {
-                exit::SETTING
-            }
+            Self::Refused { refusal, .. } => refusal.exit_code(),
             Self::Io { error, .. } if error.kind() == io::ErrorKind::PermissionDenied => {
                 exit::NO_PERMISSION
             }
@@ -112,11 +105,8 @@ impl Migration {
             return Ok(None);
         }
         // Only Linux shows whether `member` is a mount point, and whether an etcd waits for its database.
-        platform::require_linux("a migration from etcd").map_err(|error| MigrateError::Io {
-            action: "migrate",
-            path: setup.data_dir.clone(),
-            error: io::Error::other(error),
-        })?;
+        platform::require_linux("a migration from etcd")
+            .map_err(|error| Refusal::OtherSystem(error.to_string()).of(setup))?;
         let wal_dir = setup.wal_dir.clone().unwrap_or_else(|| member.join("wal"));
         swap::check_movable(&member, &wal_dir)?;
         Ok(Some(Self::Whole(Box::new(EtcdMember::read(&member, &wal_dir)?))))
