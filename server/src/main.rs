@@ -10,7 +10,7 @@ use quorate_server::cli::{self, certs, ctl, demo, discovery, migrate, snapshot};
 use quorate_server::config::{self, Config};
 use quorate_server::storage::data_dir::exit;
 use quorate_server::storage::state::panics;
-use quorate_server::telemetry::{LogDialect, Traces};
+use quorate_server::telemetry::Traces;
 use quorate_server::{own_program, server, set_process_name, telemetry};
 
 /// Other systems keep their own allocator, because jemalloc has no background threads on macOS.
@@ -66,8 +66,8 @@ pub(crate) fn main() -> ExitCode {
         print_error(&error);
         return ExitCode::from(error.exit_code());
     }
-    match config::load_with_log_dialect(&args, variables()) {
-        Ok((config, log_dialect)) => run_member(config, log_dialect),
+    match config::load(&args, variables()) {
+        Ok(config) => run_member(config),
         Err(error) => refuse_start(&error),
     }
 }
@@ -121,7 +121,7 @@ fn has_collector_variables() -> bool {
     std::env::vars_os().any(|(name, _)| name.as_encoded_bytes().starts_with(b"OTEL_EXPORTER_OTLP_"))
 }
 
-fn run_member(mut config: Config, log_dialect: LogDialect) -> ExitCode {
+fn run_member(mut config: Config) -> ExitCode {
     let traces = match config.traces.as_ref().map(Traces::start).transpose() {
         Ok(traces) => traces,
         // Pods often get OpenTelemetry's variables from a webhook. Release 0.7 starts whatever they say.
@@ -131,7 +131,7 @@ fn run_member(mut config: Config, log_dialect: LogDialect) -> ExitCode {
         }
         Err(error) => return refuse_start(&error),
     };
-    if let Err(error) = telemetry::init_logs_in_dialect(&config.log, log_dialect, traces.as_ref()) {
+    if let Err(error) = telemetry::init_logs(&config.log, traces.as_ref()) {
         return refuse_start(&error);
     }
     for notice in &config.notices {

@@ -261,8 +261,8 @@ async fn run_to_end(
 /// Starts to move clients away from this member while its disk is slow, it is cut off, or its removal is near, as far
 /// as the flags allow.
 fn redirect_clients(config: &Config, handle: &Handle, listeners: &Listeners) {
-    handle.set_when_cut_off(config.join.when_cut_off);
-    if config.join.avoids_slow_disks {
+    handle.set_when_cut_off(config.member.when_cut_off);
+    if config.member.avoids_slow_disks {
         let began = Instant::now();
         handle.disks().start(move || began.elapsed());
     }
@@ -341,7 +341,7 @@ async fn services_of(
     let election = options::election_timeout(config);
     let context =
         Context::new(handle.clone(), metrics.clone(), config.limits, config.member.auth.clone());
-    if let Some(source) = &config.join.quotas {
+    if let Some(source) = &config.storage.prefix_quotas {
         quotas::start(source.clone(), context.clone()).await?;
     }
     Ok(Services {

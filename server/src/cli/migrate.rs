@@ -90,7 +90,7 @@ pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
     preflight::check_listeners(&config).map_err(refused)?;
     warnings.extend(check_other_settings(&config)?);
     let compression = crate::server::compression(&config);
-    warnings.extend(migration.check(&setup, compression, config.join.drops_v2, goal)?);
+    warnings.extend(migration.check(&setup, compression, config.member.drops_v2, goal)?);
     for warning in &warnings {
         say(&format!("Warning: {warning}."));
     }

@@ -79,7 +79,7 @@ pub(super) fn run(args: &ArgMatches) -> Result<(), ConfigError> {
     let plan = Plan {
         setup: setup(&config, Arc::new(OsFs)).map_err(cannot_start)?,
         compression: crate::server::compression(&config),
-        drops_v2: config.join.drops_v2,
+        drops_v2: config.member.drops_v2,
         endpoints: endpoints(args, &config),
         credentials,
         // `/tmp` is often in memory.

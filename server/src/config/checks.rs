@@ -10,9 +10,9 @@ use super::{
     AutoCompaction, AutoDisarm, CLIENT_THREADS_MAX, Config, ConfigError, CorruptionChecks,
     FeatureGate, Http2Config, LimitConfig, ListenAddr, ListenConfig, MemberConfig,
     MembershipConfig, MonitorConfig, ProgressInterval, RaftConfig, StorageConfig, TlsConfig,
-    backend_quota, features, first_start, mistakes, process_memory, tls, value,
+    WhenCutOff, backend_quota, features, first_start, mistakes, process_memory, tls, value,
 };
-use crate::telemetry::{LogConfig, LogFormat, LogOutput, Rotation, TraceConfig};
+use crate::telemetry::{LogConfig, LogDialect, LogFormat, LogOutput, Rotation, TraceConfig};
 
 /// Above this quota etcd warns, and so does Quorate.
 const QUOTA_BYTES_USUAL_MAX: u64 = 8 << 30;
@@ -190,6 +190,13 @@ fn member(settings: &Settings, notices: &mut Vec<String>) -> MemberConfig {
         advertise_client_urls,
         force_new_cluster,
         migrate,
+        drops_v2: settings.flag("quorate-drop-v2"),
+        avoids_slow_disks: settings.flag("quorate-avoid-slow-disks"),
+        when_cut_off: match settings.text("quorate-when-cut-off") {
+            "wait" => WhenCutOff::Wait,
+            "disconnect" => WhenCutOff::Disconnect,
+            _ => WhenCutOff::Refuse,
+        },
         auth,
     }
 }
@@ -326,6 +333,9 @@ fn storage(settings: &Settings) -> StorageConfig {
         wals_max: Some(settings.number("max-wals")).filter(|count| *count > 0),
         quota_bytes: backend_quota::of_flag(settings),
         quota_file: backend_quota::file(settings),
+        prefix_quotas: super::quotas::source(settings),
+        compresses: (!settings.is_default("quorate-compress"))
+            .then(|| settings.flag("quorate-compress")),
         auto_disarm: auto_disarm(settings),
         compacts_when_full: compacts_when_full(settings),
         window_bytes: buffer_bytes("quorate-window-bytes"),
@@ -405,6 +415,10 @@ fn log(settings: &Settings, notices: &mut Vec<String>) -> LogConfig {
             "json" => LogFormat::Json,
             "console" => LogFormat::Console,
             _ => LogFormat::Auto,
+        },
+        dialect: match settings.flag("quorate-etcd-logs") {
+            true => LogDialect::Etcd,
+            false => LogDialect::Quorate,
         },
         outputs,
     }

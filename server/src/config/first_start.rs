@@ -10,8 +10,7 @@ use quorate_transport::ClientFiles;
 
 use super::settings::Settings;
 use super::{
-    Config, ConfigError, InitialCluster, JoinConfig, Members, Url, WhenCutOff, host_of,
-    parse_members,
+    Config, ConfigError, InitialCluster, JoinConfig, Members, Url, host_of, parse_members,
 };
 
 const LIST: &str = "initial-cluster";
@@ -107,26 +106,7 @@ pub(super) fn read(settings: &Settings, notices: &mut Vec<String>) -> (InitialCl
     };
     let start_dir = settings.is_set("start-dir").then(|| settings.text("start-dir").into());
     let first_start = source.map(|source| FirstStart { source, advertised, is_new });
-    let drops_v2 = settings.flag("quorate-drop-v2");
-    let avoids_slow_disks = settings.flag("quorate-avoid-slow-disks");
-    let quotas = super::quotas::source(settings);
-    let when_cut_off = match settings.text("quorate-when-cut-off") {
-        "wait" => WhenCutOff::Wait,
-        "disconnect" => WhenCutOff::Disconnect,
-        _ => WhenCutOff::Refuse,
-    };
-    let join = JoinConfig {
-        mistakes: Vec::new(),
-        urls,
-        start_dir,
-        first_start,
-        drops_v2,
-        avoids_slow_disks,
-        when_cut_off,
-        compresses: (!settings.is_default("quorate-compress"))
-            .then(|| settings.flag("quorate-compress")),
-        quotas,
-    };
+    let join = JoinConfig { mistakes: Vec::new(), urls, start_dir, first_start };
     (cluster, join)
 }
 

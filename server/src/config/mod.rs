@@ -50,7 +50,7 @@ mod tests;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::telemetry::{LogConfig, LogDialect, TraceConfig};
+use crate::telemetry::{LogConfig, TraceConfig};
 
 pub use auth::AuthConfig;
 pub(crate) use backend_quota::BackendQuotaFile;
@@ -127,6 +127,11 @@ pub struct MemberConfig {
     pub force_new_cluster: bool,
     /// Whether to convert a data directory of etcd.
     pub migrate: bool,
+    /// Whether that conversion may drop data of the v2 API.
+    pub(crate) drops_v2: bool,
+    /// Whether the member compares its disk with the others.
+    pub(crate) avoids_slow_disks: bool,
+    pub(crate) when_cut_off: WhenCutOff,
     pub auth: AuthConfig,
 }
 
@@ -175,15 +180,6 @@ pub struct JoinConfig {
     pub(crate) first_start: Option<FirstStart>,
     /// The reasons not to create a new member with these settings.
     mistakes: Vec<mistakes::Mistake>,
-    /// Whether the migration of a member from etcd may drop data of the v2 API.
-    pub(crate) drops_v2: bool,
-    /// Whether the member compares its disk with the others. The other released structs cannot gain a field.
-    pub(crate) avoids_slow_disks: bool,
-    pub(crate) when_cut_off: WhenCutOff,
-    /// The value of `--quorate-compress`, if it is given. Its default depends on whether the operator has started the process.
-    pub(crate) compresses: Option<bool>,
-    /// The file with the quotas per prefix, which may be in `start_dir`.
-    pub(crate) quotas: Option<QuotaSource>,
 }
 
 /// The reaction of a cut-off member: the value of `--quorate-when-cut-off`.
@@ -240,6 +236,10 @@ pub struct StorageConfig {
     pub quota_bytes: Option<u64>,
     /// The file that overrides `quota_bytes`, and may be in `--start-dir`.
     pub(crate) quota_file: Option<BackendQuotaFile>,
+    /// The file with the quotas per prefix, which may be in `--start-dir`.
+    pub(crate) prefix_quotas: Option<QuotaSource>,
+    /// The value of `--quorate-compress`, if it is given. Its default depends on whether the operator has started the process.
+    pub(crate) compresses: Option<bool>,
     pub auto_disarm: AutoDisarm,
     /// Whether the leader compacts history before it fills the store. With `None`, it does if a retention is set, or once
     /// a client has compacted.
@@ -326,21 +326,8 @@ pub fn load(
     args: &clap::ArgMatches,
     env: impl IntoIterator<Item = (String, String)>,
 ) -> Result<Config, ConfigError> {
-    load_with_log_dialect(args, env).map(|(config, _)| config)
-}
-
-/// As [`load`], but also returns the dialect of the logs, for which the released [`LogConfig`] has no field.
-///
-/// # Errors
-/// Lists the same faults as [`load`].
-pub fn load_with_log_dialect(
-    args: &clap::ArgMatches,
-    env: impl IntoIterator<Item = (String, String)>,
-) -> Result<(Config, LogDialect), ConfigError> {
-    let settings = settings::Settings::merge(args, env, &[]);
-    let is_etcds = settings.flag("quorate-etcd-logs");
-    let config = checks::config(settings).map_err(|faults| ConfigError(list_faults(&faults)))?;
-    Ok((config, if is_etcds { LogDialect::Etcd } else { LogDialect::Quorate }))
+    checks::config(settings::Settings::merge(args, env, &[]))
+        .map_err(|faults| ConfigError(list_faults(&faults)))
 }
 
 /// As [`load`], but returns the faults beside the configuration. A setting with a fault has an arbitrary value, so no

@@ -40,7 +40,7 @@ fn migrate(config: &Config, is_listening: bool) -> Result<(), ServerError> {
     }
     let warnings = preflight::check_files(config, &migration)?;
     let compression = options::compression(config);
-    let notices = migration.check(setup, compression, config.join.drops_v2, Goal::Start)?;
+    let notices = migration.check(setup, compression, config.member.drops_v2, Goal::Start)?;
     for warning in warnings.iter().chain(&notices) {
         tracing::warn!("{warning}");
     }

@@ -130,7 +130,7 @@ pub(super) fn options(
 
 /// Returns the compression of a member. The operator, whose members have `--start-dir`, says "off" by omitting the setting.
 pub(crate) fn compression(config: &Config) -> Compression {
-    Compression::of_setting(config.join.compresses.unwrap_or(config.join.start_dir.is_none()))
+    Compression::of_setting(config.storage.compresses.unwrap_or(config.join.start_dir.is_none()))
 }
 
 /// Returns the storage for the states that a member receives from its peers.

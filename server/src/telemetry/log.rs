@@ -29,6 +29,7 @@ pub struct LogConfig {
     /// The least severe messages that are logged.
     pub level: LevelFilter,
     pub format: LogFormat,
+    pub dialect: LogDialect,
     /// Each line goes to all outputs.
     pub outputs: Vec<LogOutput>,
 }
@@ -75,18 +76,6 @@ pub enum LogError {
 /// # Errors
 /// Returns an error if an output cannot be opened, or the process has a log already.
 pub fn init(config: &LogConfig, traces: Option<&Traces>) -> Result<(), LogError> {
-    init_in_dialect(config, LogDialect::Quorate, traces)
-}
-
-/// As [`init`], but lets the caller choose the dialect of JSON lines.
-///
-/// # Errors
-/// Fails in the same cases as [`init`].
-pub fn init_in_dialect(
-    config: &LogConfig,
-    dialect: LogDialect,
-    traces: Option<&Traces>,
-) -> Result<(), LogError> {
     let terminal = match config.outputs[..] {
         [LogOutput::Stderr] => io::stderr().is_terminal(),
         [LogOutput::Stdout] => io::stdout().is_terminal(),
@@ -107,11 +96,11 @@ pub fn init_in_dialect(
         .with_targets(VERBOSE_LIBRARIES.map(|library| (library, warnings)))
         .with_target(TRACES, LevelFilter::OFF);
     let is_json = match config.format {
-        LogFormat::Auto => !terminal || dialect == LogDialect::Etcd,
+        LogFormat::Auto => !terminal || config.dialect == LogDialect::Etcd,
         LogFormat::Json => true,
         LogFormat::Console => false,
     };
-    let lines = match (is_json, dialect) {
+    let lines = match (is_json, config.dialect) {
         (true, LogDialect::Quorate) => {
             let lines = lines.json().flatten_event(true);
             lines.with_current_span(false).with_span_list(false).boxed()

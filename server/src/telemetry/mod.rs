@@ -18,8 +18,8 @@ mod traces;
 
 pub(crate) use exporter::name_member;
 pub use grpc::{GrpcMetrics, MethodKind, MethodMetrics, code_name};
+pub use log::init as init_logs;
 pub use log::{LogConfig, LogDialect, LogError, LogFormat, LogOutput};
-pub use log::{init as init_logs, init_in_dialect as init_logs_in_dialect};
 pub use log_output::{
     dropped_lines as dropped_log_lines, flush as flush_logs, silence_other_threads,
 };

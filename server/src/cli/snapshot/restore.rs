@@ -170,7 +170,7 @@ fn options(args: &ArgMatches, job: &JobSettings, config: &Config) -> RestoreOpti
 
 /// The operator turns compression off by a Job without the variable, also with an image that is newer than itself.
 fn compression(config: &Config, job: &JobSettings) -> Compression {
-    match config.join.compresses {
+    match config.storage.compresses {
         None if job.signs.is_job() => Compression::of_setting(false),
         _ => crate::server::compression(config),
     }

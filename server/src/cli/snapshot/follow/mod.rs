@@ -26,7 +26,7 @@ use self::source::{Reader, Source};
 use self::status::Faults;
 use super::{Guard, Invocation, credentials};
 use crate::config;
-use crate::telemetry::{self, LogConfig, LogFormat, LogOutput};
+use crate::telemetry::{self, LogConfig, LogDialect, LogFormat, LogOutput};
 use crate::tools::backup::archive::{Archive, ArchiveError, now_ms, random, survey};
 use crate::tools::backup::archiver::{Action, Archiver, Event, Moment, Part};
 use crate::tools::backup::commands::error::{SnapshotError, archive_failed, failed};
@@ -74,7 +74,12 @@ pub(super) async fn run(
         listener = Some(bound.map_err(failed(&format!("listen on {address}")))?);
     }
     let outputs = vec![LogOutput::Stderr];
-    let log = LogConfig { level: LevelFilter::INFO, format: LogFormat::Auto, outputs };
+    let log = LogConfig {
+        level: LevelFilter::INFO,
+        format: LogFormat::Auto,
+        dialect: LogDialect::Quorate,
+        outputs,
+    };
     // A program that calls this function may have its own log.
     let _ = telemetry::init_logs(&log, None);
 
