@@ -192,7 +192,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     let network = Arc::new(peers.clone());
     let received_states = options::state_storage(config, &recovered.data_dir);
     recovered.store.set_compression_once_accepted(options::compression(config));
-    let member = runtime::start_with(&setup, recovered, options, metrics.clone(), network)?;
+    let member = runtime::start(&setup, recovered, options, metrics.clone(), network)?;
     let handle = member.handle.clone();
     quota.map(|quota| quota.start(handle.clone(), metrics.clone())).transpose()?;
     redirect_clients(config, &handle, &listeners);

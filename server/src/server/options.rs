@@ -15,7 +15,7 @@ use crate::logic::replica::{
 use crate::logic::state_machine::Member;
 use crate::member::peer::StateStorage;
 use crate::member::runtime::handle::Handle;
-use crate::member::runtime::{AllOptions, Options, Setup, Survival};
+use crate::member::runtime::{Options, Setup, Survival};
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::{DataDir, MadeWith};
 use crate::storage::fs::SharedFs;
@@ -108,9 +108,9 @@ pub(super) fn options(
     setup: &Setup,
     segment_bytes: u64,
     quota_bytes: Option<u64>,
-) -> io::Result<AllOptions> {
+) -> io::Result<Options> {
     let election = election_timeout(config);
-    let released = Options {
+    Ok(Options {
         replica: replica_config(config, setup, segment_bytes, quota_bytes)?,
         tick: config.raft.heartbeat,
         first_request_id: first_request_id(setup.member.id, random()?),
@@ -123,9 +123,9 @@ pub(super) fn options(
         slow_apply: config.monitor.warning_apply,
         lease_ttl_min_s: lease_ttl_min_s(election),
         index_file_interval_bytes: INDEX_FILE_INTERVAL_BYTES,
-    };
-    let flush_scale_max = process_memory::limit_bytes() as u64 / MEMORY_BYTES_PER_FLUSH_SCALE;
-    Ok(AllOptions { released, space_limits: space_limits(config, quota_bytes), flush_scale_max })
+        space_limits: space_limits(config, quota_bytes),
+        flush_scale_max: process_memory::limit_bytes() as u64 / MEMORY_BYTES_PER_FLUSH_SCALE,
+    })
 }
 
 /// Returns the compression of a member. The operator, whose members have `--start-dir`, says "off" by omitting the setting.

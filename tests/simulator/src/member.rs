@@ -241,10 +241,7 @@ impl Member {
             Ok(assembled) => assembled,
             Err(error) => return Ok(Err(Exit::from(&error))),
         };
-        let Assembled { handle, worker: flusher, data_dir, mut core } = assembled;
-        if let Some(limits) = self.plan.space_limits(LIMITS.request_bytes_max) {
-            core.compact_when_full(limits);
-        }
+        let Assembled { handle, worker: flusher, data_dir, core } = assembled;
         if self.plan.compares_disks {
             let latency = self.disk.latency();
             handle.disks().start(move || latency.total());
@@ -373,6 +370,8 @@ impl Member {
             slow_apply: std::time::Duration::MAX,
             lease_ttl_min_s: 2,
             index_file_interval_bytes: self.plan.store.index_file_interval_bytes,
+            space_limits: self.plan.space_limits(LIMITS.request_bytes_max),
+            flush_scale_max: 1,
         }
     }
 }

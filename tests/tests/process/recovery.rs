@@ -226,6 +226,8 @@ fn options(member: Member) -> Options {
         request_timeout: None,
         slow_apply: Duration::MAX,
         index_file_interval_bytes: 1 << 20,
+        space_limits: None,
+        flush_scale_max: 1,
     }
 }
 

@@ -90,15 +90,10 @@ pub struct Options {
     pub lease_ttl_min_s: i64,
     /// The flusher writes a new index file after so many flushed bytes.
     pub index_file_interval_bytes: u64,
-}
-
-/// The released [`Options`], and the settings for which that type cannot gain a field.
-pub(crate) struct AllOptions {
-    pub(crate) released: Options,
     /// Set if the store has a quota, and the settings allow early compaction.
-    pub(crate) space_limits: Option<SpaceLimits>,
+    pub space_limits: Option<SpaceLimits>,
     /// The most times by which the batches of a large store may exceed their configured size.
-    pub(crate) flush_scale_max: u64,
+    pub flush_scale_max: u64,
 }
 
 /// A member that runs on its own threads.
@@ -249,14 +244,6 @@ pub struct Core {
     tick_clock: owner::TickClock,
 }
 
-impl Core {
-    /// Sets the limits of early compaction. Public for the simulator.
-    #[doc(hidden)]
-    pub fn compact_when_full(&mut self, limits: SpaceLimits) {
-        self.replica.compact_when_full(limits);
-    }
-}
-
 /// The connections of a member to the rest of the process.
 pub struct Connections {
     pub metrics: Arc<Metrics>,
@@ -306,13 +293,8 @@ pub fn assemble(
     handle.publish_compressed(store.is_compressed());
     let mut log = log::LogWriter::new(wal, metrics.clone()).reporting_to(&handle);
     log.pacing = pacing::Pacing::new(store.pacer());
-    let files_cluster_id = recovery::files_cluster_id(setup, &data_dir);
-    let flusher_options = FlusherOptions {
-        index_file_interval_bytes: options.index_file_interval_bytes,
-        ..FlusherOptions::new(data_dir.index_dir(), files_cluster_id)
-    };
     let flusher = Flusher::new(
-        (setup.fs.clone(), flusher_options),
+        (setup.fs.clone(), flusher_options(setup, &data_dir, &options)),
         store,
         view.clone(),
         report.index_file_revision,
@@ -324,6 +306,10 @@ pub fn assemble(
     let mut replica = Replica::new(options.replica, recovered_replica, view, rows)?;
     replica.start_quota(options.quota_bytes.unwrap_or(NO_QUOTA));
     handle.publish_quota(replica.quota_status());
+    if let Some(limits) = options.space_limits {
+        replica.compact_when_full(limits);
+    }
+    replica.set_flush_scale_max(options.flush_scale_max);
     Ok(Assembled {
         core: Core {
             replica,
@@ -339,6 +325,13 @@ pub fn assemble(
     })
 }
 
+fn flusher_options(setup: &Setup, data_dir: &DataDir, options: &Options) -> FlusherOptions {
+    FlusherOptions {
+        index_file_interval_bytes: options.index_file_interval_bytes,
+        ..FlusherOptions::new(data_dir.index_dir(), recovery::files_cluster_id(setup, data_dir))
+    }
+}
+
 /// Starts the threads of a recovered member.
 ///
 /// # Errors
@@ -350,32 +343,11 @@ pub fn start(
     metrics: Arc<Metrics>,
     peers: Arc<dyn PeerNetwork>,
 ) -> Result<Running, RunError> {
-    start_with(
-        setup,
-        recovered,
-        AllOptions { released: options, space_limits: None, flush_scale_max: 1 },
-        metrics,
-        peers,
-    )
-}
-
-/// As [`start`], with all settings.
-pub(crate) fn start_with(
-    setup: &Setup,
-    recovered: Recovered,
-    AllOptions { released: options, space_limits, flush_scale_max }: AllOptions,
-    metrics: Arc<Metrics>,
-    peers: Arc<dyn PeerNetwork>,
-) -> Result<Running, RunError> {
     let (work, queue) = flusher_thread::queue();
     let tick = options.tick;
     let connections = Connections { metrics, peers, rewrites: work.clone() };
     let assembled = assemble(setup, recovered, options, connections)?;
     let Assembled { handle, worker, data_dir, mut core } = assembled;
-    if let Some(limits) = space_limits {
-        core.compact_when_full(limits);
-    }
-    core.replica.set_flush_scale_max(flush_scale_max);
     let data_dir = Arc::new(data_dir);
     let flusher = FlusherThread::spawn(worker, (work, queue), data_dir.clone())?;
     let ages = AgeRecorder::start(setup.fs.clone(), data_dir.clone(), tick, &mut core.replica)
