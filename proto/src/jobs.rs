@@ -132,7 +132,6 @@ impl LivingNamesakes {
 /// The outcome of one command. Begin with `Report::default()` or [`Report::failure`], and set the fields that apply.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Report {
     /// The revision of the snapshot. `save` sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -180,7 +179,6 @@ pub struct Report {
 /// The facts about its source that a command reports beside its outcome.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Findings {
     /// The owner's other clusters with backups in the target, the newest first. `resume --dry-run` sets it. A long list
     /// loses its end.
@@ -200,7 +198,6 @@ pub struct Findings {
 
 /// The two results of `HashKV` for the snapshot of an etcd that was once restored with `--bump-revision`.
 #[derive(Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct BumpHashes {
     /// This hash also covers the empty row of the bump.
     pub etcd: u32,
@@ -210,7 +207,6 @@ pub struct BumpHashes {
 /// The backups that a target has of one cluster ID.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct OtherCluster {
     /// As [`Report::cluster`].
     pub id: String,
@@ -224,7 +220,6 @@ pub struct OtherCluster {
 /// The last state in a backup. An absent field is unknown.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct SavedState {
     /// The [ID](crate::targets::ListedBackup::id) of the backup.
     pub id: String,
@@ -236,7 +231,6 @@ pub struct SavedState {
 
 /// The kind of a failure. The writer derives it from the type of the cause, and takes [`Fault::Other`] in doubt.
 #[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Fault {
     /// The target has answered that the snapshot which the command names does not exist.
     ///
@@ -273,7 +267,6 @@ pub enum Fault {
 
 /// A problem that did not fail the command.
 #[derive(Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Warning {
     pub kind: WarningKind,
     /// The text that stderr gets, without `warning: `.
@@ -286,7 +279,6 @@ pub struct Warning {
 
 /// The kind of a warning. The order is that of importance: a report that is too long loses its last warnings.
 #[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum WarningKind {
     /// `save`: no quorum has confirmed that the member was current, so the snapshot may lack acknowledged writes.
     ///
@@ -397,7 +389,6 @@ fn cut(text: &str, chars_max: usize) -> String {
 
 /// The archiver's response to `GET /status`. Begin with `ArchiverStatus::default()`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct ArchiverStatus {
     /// The newest restorable ranges.
     pub ranges: Vec<ArchivedRange>,
@@ -414,7 +405,6 @@ pub struct ArchiverStatus {
 /// An unbroken period in which each moment is restorable. Times are in RFC 3339.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ArchivedRange {
     pub timeline: String,
     pub from_revision: i64,

@@ -7,12 +7,9 @@
 #![allow(clippy::all)]
 
 pub mod columns;
-#[doc(hidden)]
 pub mod input;
 pub mod jobs;
-#[doc(hidden)]
 pub mod member_exit;
-#[doc(hidden)]
 pub mod member_metadata;
 pub mod targets;
 
@@ -120,8 +117,7 @@ mod quorate {
     }
 }
 
-/// Quorate's own service for clients. Its wire format is stable. These Rust types are not, because messages gain fields.
-#[doc(hidden)]
+/// Quorate's own service for clients. Its wire format is stable.
 pub use quorate::insight::v1 as insightpb;
 
 /// All descriptors as an encoded `google.protobuf.FileDescriptorSet`, for server reflection.

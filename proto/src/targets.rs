@@ -13,7 +13,6 @@ pub const RESTORED_REVISIONS: u32 = 1_000_000_000;
 
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Listing {
     /// Ordered by owner, and then by time.
     pub backups: Vec<ListedBackup>,
@@ -26,7 +25,6 @@ pub struct Listing {
 /// A snapshot, or the part of an archive that belongs to one cluster ID. Times are in RFC 3339.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ListedBackup {
     /// The name of a snapshot, or `NAME@CLUSTER` for an archive.
     pub id: String,
@@ -95,7 +93,6 @@ fn span(from: &str, to: &str) -> String {
 /// The newest state of one owner. Exactly one of `backup` and `doubt` is present.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Newest {
     pub owner: String,
     /// The ID of the backup that ends with the newest state.

@@ -132,5 +132,4 @@ mod text;
 pub mod tools;
 
 // Only for `main.rs`, which is a crate of its own.
-#[doc(hidden)]
 pub use crate::platform::{own_program, set_process_name};

@@ -19,7 +19,6 @@ mod roster;
 mod tls;
 mod withdrawal;
 
-#[doc(hidden)]
 pub use damage::mark_after_panic;
 pub(crate) use options::{compression, setup};
 pub(crate) use tls::write_private;

@@ -18,9 +18,7 @@ pub(super) fn success(text: &str) -> Report {
     // Kubernetes cuts a long result, and only a warning makes it long.
     let cut = |_| ResultFile { revision: None, size: None, warning: Some(text.to_owned()) };
     let result = serde_json::from_str(text).unwrap_or_else(cut);
-    let mut report = Report::default();
-    report.revision = result.revision;
-    report.size = result.size;
+    let mut report = Report { revision: result.revision, size: result.size, ..Report::default() };
     report.warnings.extend(result.warning.filter(|text| !text.is_empty()).map(warning));
     report
 }

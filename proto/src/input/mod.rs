@@ -11,7 +11,6 @@ pub use times::{is_age, time, time_at};
 
 /// Why a text was refused. The caller names the text and its flag.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum InputError {
     #[error(
         "expected a time with its zone, like 2026-12-28T13:28:27Z or '2026-12-28 14:28 +0100'; an age, like 10m \

@@ -18,7 +18,6 @@ use crate::telemetry::Metrics;
 static RUNNING: OnceLock<(Arc<Setup>, Handle)> = OnceLock::new();
 
 /// Marks the store after a panic of redb that cannot be caught. Returns whether the process should restart for its repair.
-#[doc(hidden)]
 pub fn mark_after_panic(damaged: &DamagedFile) -> bool {
     let Some((setup, handle)) = RUNNING.get() else { return false };
     let Ok(mut marker) = Marker::read(setup) else { return false };

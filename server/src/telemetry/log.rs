@@ -46,7 +46,6 @@ pub enum LogFormat {
 
 /// The field names, levels and phrases of JSON lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum LogDialect {
     Quorate,
     /// For filters and scripts that were written for etcd. [`LogFormat::Auto`] then means JSON on a terminal too.

@@ -294,13 +294,17 @@ pub(crate) async fn serve_archivers() -> anyhow::Result<()> {
     loop {
         let (socket, _) = listener.accept().await?;
         let service = service_fn(move |_| async move {
-            let mut range = ArchivedRange::default();
-            range.from_time = started.to_string();
-            range.to_time = Timestamp::now().to_string();
-            range.to_revision = REVISION;
-            let mut status = ArchiverStatus::default();
-            status.ranges = vec![range];
-            status.defects = Some(0);
+            let range = ArchivedRange {
+                from_time: started.to_string(),
+                to_time: Timestamp::now().to_string(),
+                to_revision: REVISION,
+                ..ArchivedRange::default()
+            };
+            let status = ArchiverStatus {
+                ranges: vec![range],
+                defects: Some(0),
+                ..ArchiverStatus::default()
+            };
             Ok::<_, Infallible>(Response::new(serde_json::json!(status).to_string()))
         });
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(socket), service));

@@ -343,8 +343,7 @@ fn report_of(pod: &Pod) -> Option<Report> {
     let owner = container.env.iter().flatten().find(|variable| variable.name == OWNER_VARIABLE);
     let cluster = owner.and_then(|owner| ClusterName::parse(owner.value.as_ref()?));
 
-    let mut report = Report::default();
-    report.revision = Some(REVISION);
+    let mut report = Report { revision: Some(REVISION), ..Report::default() };
     match args.get(1)?.as_str() {
         // The check of a target asks for a snapshot that does not exist.
         "status" => return Some(Report::failure(Fault::MissingSnapshot, "no such snapshot")),
@@ -353,9 +352,11 @@ fn report_of(pod: &Pod) -> Option<Report> {
             report.candidates = vec!["a.db".to_owned(), "b.db".to_owned()];
         }
         "resume" if is_dry_run => {
-            let mut state = SavedState::default();
-            state.id = "a.db".to_owned();
-            state.time_ms = Some(Timestamp::now().as_millisecond());
+            let state = SavedState {
+                id: "a.db".to_owned(),
+                time_ms: Some(Timestamp::now().as_millisecond()),
+                ..SavedState::default()
+            };
             report.source = Some(state.id.clone());
             report.states = vec![state];
             report.cluster = Some(format!("{:x}", cluster_id(&cluster?)));

@@ -42,10 +42,13 @@ impl Site {
     }
 
     pub(super) async fn save_with(&self, name: &str, revision: i64, warning: Option<WarningKind>) {
-        let mut report = Report::default();
-        report.revision = Some(revision);
-        report.cluster =
-            self.kube.get(CLUSTERS, "demo")["status"]["clusterID"].as_str().map(str::to_owned);
+        let mut report = Report {
+            revision: Some(revision),
+            cluster: self.kube.get(CLUSTERS, "demo")["status"]["clusterID"]
+                .as_str()
+                .map(str::to_owned),
+            ..Report::default()
+        };
         report.warnings.extend(warning.map(|kind| Warning::new(kind, "reworded")));
         self.start("nightly", name);
         self.end(name, 0, &report.encode()).await;

@@ -410,8 +410,7 @@ mod tests {
 
     #[tokio::test]
     async fn result_outlasts_the_job_and_the_setting() {
-        let mut report = Report::default();
-        report.revision = Some(1);
+        let report = Report { revision: Some(1), ..Report::default() };
         let mut object = newest();
         let client = resumed(&object, &report);
         let plan = reconcile(&client, &mut object, None).await;

@@ -53,16 +53,17 @@ pub(super) async fn run(target: &Location, args: &ArgMatches) -> Result<(), Snap
 }
 
 fn listing(survey: &Survey) -> Listing {
-    let mut listing = Listing::default();
-    listing.backups = survey.backups.iter().map(listed).collect();
-    listing.defects = survey.defects.iter().map(|defect| defect.text.clone()).collect();
+    let mut listing = Listing {
+        backups: survey.backups.iter().map(listed).collect(),
+        defects: survey.defects.iter().map(|defect| defect.text.clone()).collect(),
+        ..Listing::default()
+    };
     listing.defects.extend(survey.gaps.refusals.iter().cloned());
     for owner in survey.owners() {
         let mut obstacles = survey.obstacles(owner);
         obstacles.retain(|text| !listing.defects.contains(text));
         listing.defects.extend(obstacles);
-        let mut newest = Newest::default();
-        owner.clone_into(&mut newest.owner);
+        let mut newest = Newest { owner: owner.to_owned(), ..Newest::default() };
         match Lineage::of(survey, owner).choose() {
             Choice::Nothing => continue,
             Choice::Newest(backup) => newest.backup = Some(backup.id()),
@@ -77,20 +78,20 @@ fn listing(survey: &Survey) -> Listing {
 }
 
 fn listed(backup: &Backup) -> ListedBackup {
-    let mut listed = ListedBackup::default();
-    listed.id = backup.id();
-    listed.name.clone_from(&backup.name);
-    listed.is_archive = backup.timeline.is_some();
-    listed.owner.clone_from(&backup.owner);
-    listed.cluster = backup.cluster.map(|id| format!("{id:x}"));
-    listed.from_revision = backup.from_revision;
-    listed.to_revision = backup.newest().map(|end| end.revision);
-    listed.from_time = time_text(backup.from_ms);
-    listed.to_time = time_text(backup.to_ms);
-    listed.timeline = backup.timeline.map(|id| id.to_string());
-    listed.is_encrypted = backup.is_encrypted;
-    listed.may_be_stale = backup.may_be_stale;
-    listed
+    ListedBackup {
+        id: backup.id(),
+        name: backup.name.clone(),
+        is_archive: backup.timeline.is_some(),
+        owner: backup.owner.clone(),
+        cluster: backup.cluster.map(|id| format!("{id:x}")),
+        from_revision: backup.from_revision,
+        to_revision: backup.newest().map(|end| end.revision),
+        from_time: time_text(backup.from_ms),
+        to_time: time_text(backup.to_ms),
+        timeline: backup.timeline.map(|id| id.to_string()),
+        is_encrypted: backup.is_encrypted,
+        may_be_stale: backup.may_be_stale,
+    }
 }
 
 fn table(listing: &Listing) -> String {

@@ -143,12 +143,7 @@ pub(super) async fn delete(
 
 fn hash_bump(image: &Image) -> Result<Option<BumpHashes>, SnapshotError> {
     let pair = bump_hashes(image).map_err(io::Error::other).map_err(failed("hash the snapshot"))?;
-    Ok(pair.map(|pair| {
-        let mut hashes = BumpHashes::default();
-        hashes.etcd = pair.etcd;
-        hashes.quorate = pair.quorate;
-        hashes
-    }))
+    Ok(pair.map(|pair| BumpHashes { etcd: pair.etcd, quorate: pair.quorate }))
 }
 
 /// Saves a snapshot to a file, and replaces the file if there is one. Returns the version of the server.

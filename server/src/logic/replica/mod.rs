@@ -95,7 +95,6 @@ pub use leases::{LEASE_KEYS_MAX, LEASES_MAX, LeaseConfig};
 pub use membership::MembershipConfig;
 pub(crate) use only_voter::{Reverted, needs_several_voters};
 pub(crate) use proposals::{Observer, Proposer};
-#[doc(hidden)]
 pub use room::SpaceLimits;
 pub(crate) use room::{Relief, Room, Ruling};
 pub use space::CompactWhenFull;

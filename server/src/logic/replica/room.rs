@@ -49,9 +49,7 @@ const EXCESS_BYTES: u64 = 32 << 20;
 const SMALL_WRITE_BYTES: u64 = 4 << 10;
 
 /// The sizes by which a member keeps history from filling its store. Public for the simulator.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SpaceLimits {
     pub quota_bytes: u64,
     /// The largest write that a member accepts.

@@ -63,7 +63,6 @@ pub fn rejoin_patience(election_timeout: Duration) -> Duration {
 
 /// Distinguishes requests that have the same text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Stamp {
     /// The checksum of an ID that the author gave to the request.
     Id(u32),
@@ -75,7 +74,6 @@ pub enum Stamp {
 
 /// The request to leave, as far as it concerns this member and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum LeaveRequest {
     Absent,
     /// The caller persists this name to spend the request.
@@ -117,7 +115,6 @@ impl LeaveRequest {
 
 /// The response of the process at one address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PeerState {
     /// Release 0.2 and older send no process ID.
     Starting { process_id: Option<u64>, data: PeerData },
@@ -138,7 +135,6 @@ pub enum PeerState {
 
 /// The content of a starting member's data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PeerData {
     /// The member has not read the directory yet, or does not report its content.
     #[default]
@@ -149,7 +145,6 @@ pub enum PeerData {
 
 /// The result of asking all peers once.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct PeerRound {
     /// The responses by address. Silent addresses are missing.
     pub states: BTreeMap<String, PeerState>,
@@ -165,7 +160,6 @@ pub struct PeerRound {
 
 /// The process that waits.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct SurvivorProcess {
     pub cluster_id: u64,
     pub member_id: u64,
@@ -177,7 +171,6 @@ pub struct SurvivorProcess {
 
 /// The next step of a member that has an open request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Verdict {
     /// Ask again. Names each peer that delays the decision, with the reason.
     Wait(Vec<String>),

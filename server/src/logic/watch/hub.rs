@@ -77,7 +77,6 @@ impl Hub {
     }
 
     /// Opens a stream whose pulls may end with a [`LargeRevision`], instead of holding all its events in memory.
-    #[doc(hidden)]
     pub fn open_for_large(&self, client: String) -> StreamId {
         self.lock().open(client, true)
     }
@@ -88,7 +87,6 @@ impl Hub {
     }
 
     /// Notes that a stream has sent all of a large revision.
-    #[doc(hidden)]
     pub fn finish_large(&self, stream: StreamId, large: &LargeRevision) {
         let mut state = self.lock();
         state.unpin_large(stream);

@@ -64,7 +64,6 @@ enum Phase {
 
 /// The result of [`LargeRevision::step`].
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Piece {
     Counting,
     Bytes(Bytes),

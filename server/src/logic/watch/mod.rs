@@ -89,7 +89,6 @@ pub use event::Filter;
 pub use event_log::LOG_BYTES_MAX;
 pub use hub::{Counts, CreateError, Hub, Watchers};
 pub(crate) use large::PIECE_BYTES;
-#[doc(hidden)]
 pub use large::{LargeRevision, Piece};
 pub use pull::Pulled;
 pub(crate) use responses::Delivery;

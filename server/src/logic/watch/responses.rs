@@ -221,7 +221,6 @@ impl Responses {
     }
 
     /// Takes the large revision that follows these responses.
-    #[doc(hidden)]
     pub fn take_large(&mut self) -> Option<Box<LargeRevision>> {
         self.large.take()
     }

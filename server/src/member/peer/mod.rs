@@ -78,7 +78,6 @@ pub(crate) use join::{Listed, Search};
 pub(crate) use security::PeerSecurity;
 pub use service::PeerServer;
 pub use state::StateStorage;
-#[doc(hidden)]
 pub use state::{RetryPause, offer};
 pub(crate) use state::{is_lack_of_space, is_write_error};
 

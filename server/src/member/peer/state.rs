@@ -206,7 +206,6 @@ impl StateStorage {
     }
 }
 
-#[doc(hidden)]
 impl StateStorage {
     /// Lets each received state have the member's own compression, whatever that of its sender.
     #[must_use]

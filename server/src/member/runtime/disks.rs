@@ -51,7 +51,6 @@ impl DiskReports {
     }
 
     /// Returns whether a peer should be asked for its report now. An idle member asks less often.
-    #[doc(hidden)]
     pub fn wants_report(&self, member_id: u64) -> bool {
         self.is_on() && !self.published.lock().resting_peers.contains(&member_id)
     }

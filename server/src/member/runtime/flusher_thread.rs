@@ -164,7 +164,6 @@ impl Worker {
 
     /// Takes a step of the scrub, unless a flush is running. `goes_on` gets the bytes so far. Returns whether the round has
     /// ended. A finding never ends the member.
-    #[doc(hidden)]
     pub fn scrub(&mut self, goes_on: &mut dyn FnMut(u64) -> bool) -> bool {
         if self.handle.has_wrong_bytes() {
             return true;

@@ -25,7 +25,6 @@ mod owner;
 mod pacing;
 mod quota_report;
 pub(crate) mod recovery;
-#[doc(hidden)]
 pub mod repair;
 mod revision_ages;
 mod room_report;

@@ -271,7 +271,6 @@ impl<B: BackgroundWork> Owner<B> {
 
     /// Returns the first invariant of the replica that does not hold after a round.
     #[cfg(feature = "simulation")]
-    #[doc(hidden)]
     pub fn broken_invariant(&self) -> Option<&'static str> {
         self.replica.broken_invariant()
     }

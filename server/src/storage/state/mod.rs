@@ -177,7 +177,6 @@ impl StateStore {
     }
 
     /// Sets the compression of later flushes and rewrites. It is off in a store that was just opened.
-    #[doc(hidden)]
     pub fn set_compression(&mut self, compression: Compression) {
         self.compression = compression;
     }
@@ -206,7 +205,6 @@ impl StateStore {
     }
 
     /// Returns whether the file may have compressed rows, so that release 0.7 refuses it.
-    #[doc(hidden)]
     pub fn is_compressed(&self) -> bool {
         self.header.is_compressed
     }

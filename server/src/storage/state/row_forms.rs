@@ -51,7 +51,6 @@ impl Compression {
     }
 
     /// Compresses rows from this length on. Public for the simulator, whose rows are short.
-    #[doc(hidden)]
     pub fn from_length(row_bytes_min: usize) -> Self {
         Self { row_bytes_min: Some(row_bytes_min) }
     }

@@ -219,7 +219,6 @@ pub enum ReceiveError {
 }
 
 impl ReceiveError {
-    #[doc(hidden)]
     pub fn is_lack_of_space(&self) -> bool {
         match self {
             Self::NoSpace { .. } => true,

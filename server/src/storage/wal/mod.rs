@@ -58,7 +58,6 @@ pub use self::excerpt::{Cursor, Excerpt};
 pub use self::record::ENTRY_DATA_BYTES_MAX;
 use self::record::Encoder;
 #[cfg(feature = "simulation")]
-#[doc(hidden)]
 pub use self::segment::ALWAYS_ALLOCATES;
 pub(in crate::storage) use self::segment::is_log_file;
 pub use self::segment::{Preparation, Spare};

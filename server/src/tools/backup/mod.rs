@@ -104,7 +104,6 @@ mod restore;
 pub(crate) mod resume;
 mod salvage;
 #[cfg(feature = "simulation")]
-#[doc(hidden)]
 pub mod simulation;
 pub(crate) mod survey;
 

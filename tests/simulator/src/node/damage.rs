@@ -87,7 +87,6 @@ impl Node {
                 self.check_suspicion(search.reason())?;
                 Ok(Started::Searches(search))
             }
-            Ok(_) => unreachable!("the simulator knows each kind of start"),
             Err(error) => self.launch(Err(error.into()), traffic),
         }
     }
@@ -144,7 +143,6 @@ impl Node {
             End::Restart => self.check_suspicion("a restart").map(|()| ProcessEnd::Restarts),
             End::Start(error) => self.check_exit(&Exit::from(&error), record),
             End::Run(error) => self.check_exit(&Exit::from(&error), record),
-            _ => unreachable!("the simulator knows each end"),
         }
     }
 

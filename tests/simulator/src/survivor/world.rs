@@ -388,17 +388,20 @@ impl World {
         let state = |machine: &Machine| {
             Some((machine.member.id().to_string(), machine.state(self.now_ms)?))
         };
-        let mut round = PeerRound::default();
-        round.states = self.machines.iter().filter_map(state).collect();
-        // `--join` names only one member, and the stored list names the others.
-        round.joined.insert("1".to_owned());
-        round.listed = (1..=self.len() as u64).map(|id| (id, id.to_string())).collect();
+        let round = PeerRound {
+            states: self.machines.iter().filter_map(state).collect(),
+            // `--join` names only one member, and the stored list names the others.
+            joined: ["1".to_owned()].into(),
+            listed: (1..=self.len() as u64).map(|id| (id, id.to_string())).collect(),
+            ..PeerRound::default()
+        };
         let machine = &mut self.machines[at];
-        let mut own = SurvivorProcess::default();
-        own.cluster_id = CLUSTER_ID;
-        own.member_id = machine.member.id();
-        own.process_id = machine.process_id;
-        own.may_rejoin = machine.may_rejoin;
+        let own = SurvivorProcess {
+            cluster_id: CLUSTER_ID,
+            member_id: machine.member.id(),
+            process_id: machine.process_id,
+            may_rejoin: machine.may_rejoin,
+        };
         let Phase::Starting { wait, .. } = &mut machine.phase else {
             unreachable!("the process is still starting")
         };

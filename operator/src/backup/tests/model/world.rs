@@ -295,9 +295,11 @@ impl World {
             self.files.insert(location.to_owned(), file).is_none(),
             "{location} is overwritten"
         );
-        let mut report = Report::default();
-        report.revision = Some(data.revision);
-        report.cluster = Some(format!("{:x}", data.id));
+        let mut report = Report {
+            revision: Some(data.revision),
+            cluster: Some(format!("{:x}", data.id)),
+            ..Report::default()
+        };
         report.warnings.extend(
             data.lacks_quorum.then(|| Warning::new(WarningKind::PossiblyStale, "no quorum")),
         );

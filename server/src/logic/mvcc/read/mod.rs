@@ -233,7 +233,6 @@ impl View {
     }
 
     /// Returns the time on the clock of the pins. Public for the simulator.
-    #[doc(hidden)]
     pub fn clock_ms(&self) -> u64 {
         self.pins.now_ms()
     }

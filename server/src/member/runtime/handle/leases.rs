@@ -27,7 +27,6 @@ impl Handle {
 
     /// Tells the owner thread that this stopping member has closed its client ports. `reports` are the newest ones of its
     /// peers. The lease clock stands still unless one of these peers can forward renewals.
-    #[doc(hidden)]
     pub fn note_closed_ports(&self, reports: &BTreeMap<u64, StoreReport>) {
         // A learner refuses keep-alive streams, and a stopping peer has ended its own.
         let forwards = |member: &Member| {

@@ -88,11 +88,9 @@ impl Handle {
     }
 
     /// A member that stops waits for [`Handle::hand_over`] for so many election timeouts.
-    #[doc(hidden)]
     pub const HAND_OVER_TIMEOUTS: u32 = 2;
 
     /// Asks one successor after the other to lead, as [`Handle::transfer_leader`] does. The caller limits the time.
-    #[doc(hidden)]
     pub async fn hand_over(&self) -> Result<Result<(), TransferError>, RequestError> {
         loop {
             match self.transfer_leader(None).await {

@@ -26,7 +26,6 @@ pub(super) struct RollbackFacts {
     reverted: OnceLock<(Reverted, Option<Hash>)>,
 }
 
-#[doc(hidden)]
 impl Handle {
     /// Returns the voters by the committed entries of this member. The member tells them to each peer that connects.
     pub fn known_voters(&self) -> Vec<u64> {

@@ -65,7 +65,6 @@ const NO_SPACE: &str = "the disk has no space for a second state store";
 
 /// How a process ends.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum End {
     /// The process replaces itself, and the next start asks for a state.
     Restart,
@@ -91,7 +90,6 @@ impl End {
 
 impl RecoverError {
     /// Returns whether the state of a peer would let the member start.
-    #[doc(hidden)]
     pub fn needs_repair(&self) -> bool {
         match self {
             Self::Store(OpenError::Failed { fault, .. }) => fault.needs_repair(),

@@ -34,7 +34,6 @@ const BAD_SECTOR_TIME: Duration = Duration::from_secs(10);
 
 /// The result of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Turn {
     Stay,
     /// Ask this member to lead, because a damaged leader cannot send state snapshots.

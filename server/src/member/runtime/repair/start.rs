@@ -21,7 +21,6 @@ const DONOR_WAIT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The result of the first recovery.
-#[non_exhaustive]
 pub enum Start {
     Runs(Box<Recovered>, Marker),
     Searches(Box<DonorSearch>),
@@ -125,7 +124,6 @@ fn write_or_warn(setup: &Setup, marker: &Marker) {
 
 /// The result of a request for a state.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Attempt {
     Repaired,
     NoSpace,
@@ -137,7 +135,6 @@ pub enum Attempt {
 
 /// The next step of the caller.
 #[derive(Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SearchStep {
     /// After this pause, find the peers that respond, and call [`DonorSearch::found`].
     Look(Duration),

@@ -47,7 +47,6 @@ impl StoreHealth {
 
 /// The facts about a peer by which a damaged member chooses its turn and its successor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StoreReport {
     /// The peer has caught up since its start, and has a leader.
     pub is_serving: bool,
@@ -56,7 +55,6 @@ pub struct StoreReport {
     pub can_donate: bool,
 }
 
-#[doc(hidden)]
 impl Handle {
     /// Lets this member go on after a read has found damage. The caller then repairs the member.
     pub fn enable_repairs(&self) {

@@ -219,8 +219,7 @@ fn other_clusters(mut backups: Vec<&Backup>, running: Option<u64>) -> Vec<OtherC
     backups.sort_by_key(|backup| std::cmp::Reverse(backup.to_ms));
     let mut clusters = Vec::new();
     while let Some(id) = backups.iter().find_map(|backup| backup.cluster) {
-        let mut cluster = OtherCluster::default();
-        cluster.id = format!("{id:x}");
+        let mut cluster = OtherCluster { id: format!("{id:x}"), ..OtherCluster::default() };
         for backup in backups.extract_if(.., |backup| backup.cluster == Some(id)) {
             if backup.timeline.is_some() {
                 cluster.archives.push(backup.name.clone());
@@ -400,10 +399,10 @@ fn offer(candidates: &[&Backup], report: &mut Report) {
 }
 
 fn state_of(backup: &Backup) -> SavedState {
-    let mut state = SavedState::default();
-    state.id = backup.id();
-    state.revision = backup.newest().map(|end| end.revision);
-    state.time_ms = Some(backup.to_ms);
-    state.keys = backup.keys;
-    state
+    SavedState {
+        id: backup.id(),
+        revision: backup.newest().map(|end| end.revision),
+        time_ms: Some(backup.to_ms),
+        keys: backup.keys,
+    }
 }

@@ -108,7 +108,6 @@ pub enum LocationError {
 /// The reason that an object store has given for a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "object-storage"), allow(dead_code))]
-#[non_exhaustive]
 pub enum StoreRefusal {
     NoObject,
     NoBucket,

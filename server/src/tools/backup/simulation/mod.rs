@@ -86,14 +86,12 @@ const KEY: &str = "AGE-SECRET-KEY-170J9FZKQ3D5PLLHASMFJGUW0EVFX8L900AGNM3M9JPAVV
 pub type Trace<'a> = dyn FnMut(fmt::Arguments<'_>) + 'a;
 
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Violation {
     pub invariant: &'static str,
     pub text: String,
 }
 
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Outcome {
     /// The requests for the newest state while the archive could restore that state.
     pub newest_requests: u64,

@@ -167,14 +167,15 @@ impl World {
         let id = Id(self.uid());
         self.form(0, id);
         self.starts.filled = Some(self.claims[&0].uid);
-        let mut report = Report::default();
-        report.revision = Some(1);
-        report.source = match choice.as_str() {
-            "" => self.starts.has_backup.then(|| "newest.db".to_owned()),
-            "empty" => None,
-            _ => Some(choice),
-        };
-        report
+        Report {
+            revision: Some(1),
+            source: match choice.as_str() {
+                "" => self.starts.has_backup.then(|| "newest.db".to_owned()),
+                "empty" => None,
+                _ => Some(choice),
+            },
+            ..Report::default()
+        }
     }
 
     // --- Faults ----------------------------------------------------------------------------------------------------
