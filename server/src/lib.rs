@@ -120,6 +120,9 @@
 //! [`state_machine`]: logic::state_machine
 //! [`watch`]: logic::watch
 
+// This crate is not published, and CI builds its pages with their private items.
+#![allow(rustdoc::private_intra_doc_links)]
+
 pub mod cli;
 pub mod config;
 pub mod logic;

@@ -75,7 +75,8 @@ pub(crate) struct Summary {
 
 /// Why a snapshot could not be stored or fetched.
 #[derive(Debug, thiserror::Error)]
-pub enum LocationError {
+#[cfg_attr(not(feature = "object-storage"), allow(dead_code))]
+pub(crate) enum LocationError {
     #[error("cannot {action} {}: {error}", path.display())]
     File { action: &'static str, path: PathBuf, error: io::Error },
     #[error("cannot {action} {url}: {reason}")]
@@ -108,7 +109,7 @@ pub enum LocationError {
 /// The reason that an object store has given for a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "object-storage"), allow(dead_code))]
-pub enum StoreRefusal {
+pub(crate) enum StoreRefusal {
     NoObject,
     NoBucket,
     /// The credentials are invalid, or lack a permission.
