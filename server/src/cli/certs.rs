@@ -204,7 +204,7 @@ impl Options {
 
     fn read(&self, stem: &str) -> Result<Option<Pair>, CertsError> {
         let read = |path: &PathBuf| match std::fs::read(path) {
-            Ok(bytes) => Ok(Some(crate::text::decode(&bytes).lossy)),
+            Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(CertsError::Io { action: "read", path: path.clone(), error }),
         };

@@ -95,7 +95,7 @@ struct State {
     batch: Batch,
     /// Bytes of the messages in `batch`.
     message_bytes: usize,
-    /// The proposers of the requests that are proposals. [`Request`] is a released type, so it cannot hold them.
+    /// The proposers of the requests that are proposals.
     proposers: HashMap<RequestId, Proposer, FxBuildHasher>,
     /// The peers that seem to have exited, and have sent no message since.
     exited: Vec<u64>,
