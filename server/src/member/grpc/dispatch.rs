@@ -414,7 +414,7 @@ mod tests {
 
     #[tokio::test]
     async fn method_without_metrics_is_not_served() {
-        let metrics = Arc::new(Metrics::new(METHODS, false));
+        let metrics = Arc::new(Metrics::new(&METHODS[..1], false));
         let limits = LimitConfig { txn_ops_max: 1, request_bytes_max: 1 };
         let times = CallTimes {
             slow: Duration::MAX,
