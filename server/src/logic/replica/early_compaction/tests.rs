@@ -95,6 +95,14 @@ fn tombstones_take_no_room_from_writes() {
 }
 
 #[test]
+fn write_before_a_mass_deletion_starts_no_compaction_after_it() {
+    let mut leader = Member::new(true, store(91, 1));
+    leader.put(100);
+    leader.delete(91, 1);
+    assert_eq!(leader.needed_bytes(), None);
+}
+
+#[test]
 fn mass_deletion_stays_until_writes_would_wait_for_its_space() {
     for (live_mb, write_bytes, has_alarm, is_urgent) in [
         (92, 100, false, false),
