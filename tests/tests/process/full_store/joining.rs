@@ -125,18 +125,20 @@ fn pods_pass_a_joining_member_up_to_150_percent_and_then_cut_it_off() -> Outcome
     let it = Joining::start_with(with_setting(), 72, 72, 100_000)?;
     let leader = &it.cluster[it.leader];
     let channel = it.relay.block_on(connect(&it.urls[1]))?;
-    let put_pods = || {
-        let pods = try_join_all((0..10).map(|_| put(&channel, "pod".into(), POD_BYTES)));
+    let put_pods = |count| {
+        let pods = try_join_all((0..count).map(|_| put(&channel, "pod".into(), POD_BYTES)));
         // The whole transfer would take two minutes.
         it.relay.block_on(async { anyhow::Ok(tokio::time::timeout(DEADLINE / 6, pods).await??) })
     };
     while (leader.metric(USED)? as usize) < QUOTA_BYTES * 148 / 100 {
         ensure!(!it.leader_has_logged("state snapshot not sent"), "the transfer was cut early");
         ensure!(!it.leader_has_logged("sent a state snapshot"), "the transfer holds no history");
-        put_pods()?;
+        // On a busy machine each round takes a second, so small rounds alone would outlast the transfer.
+        let is_near = leader.metric(USED)? as usize > QUOTA_BYTES * 135 / 100;
+        put_pods(if is_near { 10 } else { 50 })?;
     }
     for _ in 0..QUOTA_BYTES / 10 / (10 * POD_BYTES) {
-        put_pods()?;
+        put_pods(10)?;
     }
     ensure!((leader.metric(USED)? as usize) < QUOTA_BYTES * 152 / 100);
     assert_never_alarmed(&it.cluster);
