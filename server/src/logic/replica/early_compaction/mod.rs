@@ -362,6 +362,7 @@ impl EarlyCompactor {
             // The earlier writes have had their room. If they still counted, the deletion would start the compaction for
             // which the history has been too small, and that would end a slow backup although nobody writes.
             self.demand = Demand::default();
+            self.churn = Churn::default();
         } else if !limits.is_small(added_bytes) {
             self.demand.large_write_term = Some(command.term);
         }

@@ -96,9 +96,9 @@ fn tombstones_take_no_room_from_writes() {
 
 #[test]
 fn write_before_a_mass_deletion_starts_no_compaction_after_it() {
-    let mut leader = Member::new(true, store(91, 1));
-    leader.put(100);
-    leader.delete(91, 1);
+    let mut leader = Member::new(true, store(89, 1));
+    leader.put(8 * MB);
+    leader.delete(89, 89);
     assert_eq!(leader.needed_bytes(), None);
 }
 
