@@ -182,8 +182,7 @@ pub(super) struct EarlyCompactor {
 /// compact for it. Its followers therefore admit another write, instead of waiting in vain.
 #[derive(Default)]
 struct Demand {
-    /// The last write that has added to a store in need of a compaction. It is unset once that need has ended, or
-    /// a mass deletion has followed.
+    /// The last write that has added to a store in need of a compaction. It is unset once that need has ended.
     term: Option<u64>,
     /// The last large write, unless a mass deletion has followed it.
     large_write_term: Option<u64>,
@@ -359,9 +358,9 @@ impl EarlyCompactor {
             self.demand.term = Some(command.term);
         }
         if before.live_bytes.saturating_sub(after.live_bytes) >= limits.mass_deletion_bytes() {
-            // The earlier writes have had their room. If they still counted, the deletion would start the compaction for
-            // which the history has been too small, and that would end a slow backup although nobody writes.
-            self.demand = Demand::default();
+            self.demand.large_write_term = None;
+            // The puts that have filled the store with these keys would otherwise match their tombstones, and start a
+            // compaction although nobody writes. `demand.term` stays, or repeated mass deletions would end every search.
             self.churn = Churn::default();
         } else if !limits.is_small(added_bytes) {
             self.demand.large_write_term = Some(command.term);

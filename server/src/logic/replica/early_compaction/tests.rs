@@ -95,10 +95,10 @@ fn tombstones_take_no_room_from_writes() {
 }
 
 #[test]
-fn write_before_a_mass_deletion_starts_no_compaction_after_it() {
-    let mut leader = Member::new(true, store(89, 1));
-    leader.put(8 * MB);
-    leader.delete(89, 89);
+fn keys_of_a_mass_deletion_do_not_count_as_keys_that_come_and_go() {
+    let mut leader = Member::new(true, store(95, 1));
+    leader.apply(CommandKind::Other, store(97, 1));
+    leader.delete(97, 97);
     assert_eq!(leader.needed_bytes(), None);
 }
 
