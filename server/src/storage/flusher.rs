@@ -686,6 +686,24 @@ mod tests {
         assert!((200..with_history / 10).contains(&bytes), "{bytes} after {with_history} bytes");
     }
 
+    /// The compaction may have deleted tombstones that the older file has never seen, so their keys would return.
+    #[test]
+    fn file_from_before_a_compaction_gets_no_increment() {
+        let mut member = Member::new();
+        (0..20).for_each(|put| member.put(put % 2));
+        member.view.write().compact(10).unwrap();
+        member.flush();
+        member.index_file_bytes();
+        member.view.write().compact_step(usize::MAX, None);
+        member.put(0);
+        member.flush();
+        let allows_increment = |base_revision| {
+            let hold = member.view.hold_compactions();
+            hold.read_index(member.view.current_revision()).limit_to_increment(base_revision)
+        };
+        assert_eq!([9, 10].map(allows_increment), [false, true]);
+    }
+
     /// Once, the pin was taken when the index file was requested, and expired before the file was complete.
     #[test]
     fn pin_begins_when_writing_begins() {
