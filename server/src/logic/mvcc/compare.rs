@@ -23,7 +23,7 @@ impl Compare {
     ///
     /// `None` is a missing key. Its numbers count as 0, but it has no value: no compare of values holds for
     /// it.
-    fn holds_for(&self, version: Option<&Version>) -> bool {
+    pub(super) fn holds_for(&self, version: Option<&Version>) -> bool {
         let (present, given) = match self.target {
             CompareTarget::Version(given) => (version.map(|version| version.version), given),
             CompareTarget::Create(given) => (version.map(|version| version.create_revision), given),

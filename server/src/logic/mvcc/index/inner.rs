@@ -6,7 +6,7 @@ use super::entry::{Entry, RowMeta};
 use super::footprint::Footprint;
 use super::leaf::Retain;
 use super::search::{FANOUT, KeySearch};
-use super::tree::{Node, PushError, Target};
+use super::tree::{Found, Node, PATH_IS_WHOLE, PushError, Target};
 
 /// Has at least one child, except while [`Inner::retain`] removes entries.
 #[derive(Debug)]
@@ -78,15 +78,18 @@ impl Inner {
         self.children[..self.position_of(key)].iter().map(|child| child.live).sum()
     }
 
-    /// Adds a row as [`super::tree::Tree::push`], in this subtree.
+    /// Adds a row as [`Node::push`].
     pub(super) fn push(
         &mut self,
+        children: &[usize],
+        found: Found,
         key: &[u8],
         row: RowMeta,
         target: Target,
     ) -> Result<Inserted, PushError> {
-        let at = self.position_of(key);
-        let inserted = self.children[at].node.push(key, row, target)?;
+        let (&at, below) = children.split_first().expect(PATH_IS_WHOLE);
+        debug_assert_eq!(at, self.position_of(key), "the path is not outdated");
+        let inserted = self.children[at].node.push(below, found, key, row, target)?;
         Ok(self.update_child(at, row.revision().main, inserted))
     }
 
@@ -156,7 +159,7 @@ impl Inner {
     }
 
     /// Returns the position of the only child that can have `key`.
-    fn position_of(&self, key: &[u8]) -> usize {
+    pub(super) fn position_of(&self, key: &[u8]) -> usize {
         match self.search.find(key, |at| self.low_after(at)) {
             Ok(at) => at + 1,
             Err(at) => at,

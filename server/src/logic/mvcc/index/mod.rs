@@ -157,6 +157,11 @@ impl Index {
         self.tree.get(key)?.latest().version()
     }
 
+    /// Does the same as [`Index::latest`] for a key that may be written next. That write then needs no search.
+    pub(crate) fn seek_latest(&mut self, key: &[u8]) -> Option<Version> {
+        self.tree.seek(key)?.latest().version()
+    }
+
     /// Returns the version that is visible at `at`, inclusive.
     pub(crate) fn at(&self, key: &[u8], at: Revision) -> Option<Version> {
         self.tree.get(key)?.newest_upto(at)?.version()

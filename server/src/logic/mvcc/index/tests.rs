@@ -96,6 +96,35 @@ proptest! {
 }
 
 #[test]
+fn seek_forgets_its_path_when_the_tree_changes() {
+    let keys = || (0..100_u8).map(|number| [2 * number]);
+    for sought in (0..200_u8).map(|number| [number]) {
+        let assert_found = |index: &mut Index, is_live: bool| {
+            assert_eq!(index.latest(&sought).is_some(), is_live);
+            assert_eq!(index.seek_latest(&sought), index.latest(&sought), "{sought:?}");
+        };
+        let (_, chunks) = copy(&index_of(keys()), ALL, NOW);
+        let mut index = Index::new();
+        assert_found(&mut index, false);
+        for chunk in &chunks {
+            index.decode_chunk(chunk).unwrap();
+        }
+        assert_found(&mut index, sought[0].is_multiple_of(2));
+
+        index.put(&sought, version(200, 200, 1));
+        assert_found(&mut index, true);
+
+        for (key, sub) in keys().filter(|key| *key < sought).zip(0..) {
+            assert!(index.tombstone(&key, Revision::new(201, sub), 5));
+        }
+        assert_found(&mut index, true);
+        assert_eq!(index.compact(None, usize::MAX, 202, &mut Vec::new()), None);
+        assert_found(&mut index, true);
+        index.check();
+    }
+}
+
+#[test]
 fn compaction_keeps_the_same_rows_as_etcd() {
     let mut index = Index::new();
     index.put(b"a", version(2, 2, 1));

@@ -13,6 +13,9 @@
 //!
 //! All leaves have the same depth. When entries are removed, small neighbours are merged, and empty nodes are
 //! removed at once.
+//!
+//! A compare-and-swap needs its key three times: for the compare, for the version that the put replaces, and for the new
+//! row. So [`Tree::seek`] keeps the [`Path`] to its key, and the three share one search.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -22,13 +25,31 @@ use super::inner::{Child, Inner, Inserted};
 use super::leaf::{Leaf, Retain};
 use super::search::shared_len;
 
+pub(super) const PATH_IS_WHOLE: &str = "a path has a position for each inner node";
+
 #[derive(Debug)]
 pub(super) struct Tree {
     root: Node,
     live: u64,
     /// The sum over all entries.
     footprint: Footprint,
+    /// The key of the last [`Tree::seek`], and the path to it.
+    sought_key: Vec<u8>,
+    path: Path,
 }
+
+/// The positions that lead from the root to a key.
+#[derive(Debug, Default)]
+struct Path {
+    /// The position of the child in each inner node.
+    children: Vec<usize>,
+    /// The result of [`Leaf::find`], or `None` if the path is outdated. An insertion or a removal moves entries and
+    /// children, so each function that changes the tree must reset this field.
+    in_leaf: Option<Found>,
+}
+
+/// The position of a key in its leaf, or the position that it would have.
+pub(super) type Found = Result<usize, usize>;
 
 /// The reason why a row was not added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +75,13 @@ pub(super) enum Node {
 
 impl Tree {
     pub(super) fn new() -> Self {
-        Self { root: Node::empty(), live: 0, footprint: Footprint::default() }
+        Self {
+            root: Node::empty(),
+            live: 0,
+            footprint: Footprint::default(),
+            sought_key: Vec::new(),
+            path: Path::default(),
+        }
     }
 
     /// Returns the number of live keys.
@@ -72,6 +99,43 @@ impl Tree {
             match node {
                 Node::Leaf(leaf) => return leaf.find(key).ok().map(|at| &leaf.entries()[at]),
                 Node::Inner(inner) => node = inner.child_of(key),
+            }
+        }
+    }
+
+    /// Does the same as [`Tree::get`], and spares the next `seek` or [`Tree::push`] of this key its search.
+    pub(super) fn seek(&mut self, key: &[u8]) -> Option<&Entry> {
+        let at = self.find_path(key).ok()?;
+        let mut children = self.path.children.iter();
+        let mut node = &self.root;
+        loop {
+            match node {
+                Node::Leaf(leaf) => return Some(&leaf.entries()[at]),
+                Node::Inner(inner) => {
+                    node = &inner.children()[*children.next().expect(PATH_IS_WHOLE)].node;
+                }
+            }
+        }
+    }
+
+    /// Makes `self.path` lead to `key`, unless it does so already.
+    fn find_path(&mut self, key: &[u8]) -> Found {
+        if let Some(found) = self.path.in_leaf
+            && self.sought_key == key
+        {
+            return found;
+        }
+        key.clone_into(&mut self.sought_key);
+        self.path.children.clear();
+        let mut node = &self.root;
+        loop {
+            match node {
+                Node::Leaf(leaf) => return *self.path.in_leaf.insert(leaf.find(key)),
+                Node::Inner(inner) => {
+                    let at = inner.position_of(key);
+                    self.path.children.push(at);
+                    node = &inner.children()[at].node;
+                }
             }
         }
     }
@@ -109,7 +173,9 @@ impl Tree {
         row: RowMeta,
         target: Target,
     ) -> Result<u64, PushError> {
-        let inserted = self.root.push(key, row, target)?;
+        let found = self.find_path(key);
+        self.path.in_leaf = None;
+        let inserted = self.root.push(&self.path.children, found, key, row, target)?;
         let hidden_bytes = inserted.hidden_bytes;
         self.update_root(inserted);
         Ok(hidden_bytes)
@@ -117,6 +183,7 @@ impl Tree {
 
     /// Adds an entry without a search. Its key is above [`Tree::last`].
     pub(super) fn append(&mut self, entry: Entry) {
+        self.path.in_leaf = None;
         let inserted = self.root.append(entry);
         self.update_root(inserted);
     }
@@ -143,6 +210,7 @@ impl Tree {
         since_main: i64,
         visit: &mut dyn FnMut(&mut Entry) -> Retain,
     ) -> bool {
+        self.path.in_leaf = None;
         let footprint = &mut self.footprint;
         let stopped = self.root.retain(start, since_main, &mut |entry| {
             *footprint = *footprint - Footprint::of_entry(entry);
@@ -180,15 +248,18 @@ impl Node {
         Node::Leaf(Box::new(Leaf::new()))
     }
 
+    /// `children` and `found` are the rest of the [`Path`] to `key`.
     pub(super) fn push(
         &mut self,
+        children: &[usize],
+        found: Found,
         key: &[u8],
         row: RowMeta,
         target: Target,
     ) -> Result<Inserted, PushError> {
         match self {
-            Node::Leaf(leaf) => push_to_leaf(leaf, key, row, target),
-            Node::Inner(inner) => inner.push(key, row, target),
+            Node::Leaf(leaf) => push_to_leaf(leaf, found, key, row, target),
+            Node::Inner(inner) => inner.push(children, found, key, row, target),
         }
     }
 
@@ -265,11 +336,13 @@ impl Node {
 
 fn push_to_leaf(
     leaf: &mut Leaf,
+    found: Found,
     key: &[u8],
     row: RowMeta,
     target: Target,
 ) -> Result<Inserted, PushError> {
-    match leaf.find(key) {
+    debug_assert_eq!(found, leaf.find(key), "the path is not outdated");
+    match found {
         Ok(at) => {
             let entry = leaf.entry_mut(at);
             let was_live = entry.is_live();

@@ -61,7 +61,7 @@ impl KeySpace {
         for key in keys {
             change.operations += 1;
             change.keys.counts.deletes += 1;
-            let lease = change.keys.index.latest(key).map_or(0, |present| present.lease);
+            let lease = change.keys.index.seek_latest(key).map_or(0, |present| present.lease);
             change.delete(key, lease);
         }
         change.finish()
@@ -122,7 +122,7 @@ struct Doomed {
 
 impl Change<'_> {
     fn put(&mut self, put: &Put, rows: &dyn Rows) -> Result<Result<Outcome, MvccError>, RowsError> {
-        let present = self.keys.index.latest(&put.key);
+        let present = self.keys.index.seek_latest(&put.key);
         let kept;
         let value = match (&put.value, present) {
             (Some(value), _) => value,

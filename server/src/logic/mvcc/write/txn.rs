@@ -14,7 +14,8 @@ use super::Change;
 use super::deleted_keys::DeletedKeys;
 use crate::logic::mvcc::compare::Evaluation;
 use crate::logic::mvcc::{
-    Applied, Compare, KeySpace, MvccError, Op, Outcome, Put, Revision, Rows, RowsError, Txn,
+    Applied, Compare, CompareTarget, KeySpace, MvccError, Op, Outcome, Put, RangeEnd, Revision,
+    Rows, RowsError, Txn,
 };
 
 /// A transaction whose compares are decided: the operations to execute.
@@ -80,6 +81,11 @@ impl KeySpace {
     }
 
     fn holds(&mut self, compare: &Compare, rows: &dyn Rows) -> Result<bool, RowsError> {
+        // Compares precede all writes of their transaction, so the latest version is the one at the current revision.
+        let reads_values = matches!(compare.target, CompareTarget::Value(_));
+        if compare.keys.end == RangeEnd::Single && !reads_values {
+            return Ok(compare.holds_for(self.index.seek_latest(&compare.keys.start).as_ref()));
+        }
         let now = Revision::end_of(self.current);
         let mut evaluation = Evaluation::default();
         loop {
