@@ -15,6 +15,9 @@ use crate::logic::mvcc::{
 /// The quota counts these bytes for each put, in addition to key and value. This is `kvOverhead` of etcd.
 const QUOTA_PUT_OVERHEAD_BYTES: u64 = 256;
 
+/// The number of `InternalRaftRequest.header`. The encoder of that message would visit all its thirty fields.
+const HEADER_FIELD: u32 = 100;
+
 /// A command of the log, with the ID of the client request that proposed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
@@ -122,11 +125,10 @@ pub fn with_author(command: Bytes, author: Author) -> Bytes {
 
 /// Appends a header. Protobuf merges several headers of one command.
 pub(super) fn with_header(command: Bytes, header: pb::RequestHeader) -> Bytes {
-    let header = pb::InternalRaftRequest { header: Some(header), ..Default::default() };
     // Usually there is no other reference to the buffer, and it has free space at its end.
     let mut data = command.try_into_mut().unwrap_or_else(|shared| BytesMut::from(shared.as_ref()));
-    data.reserve(header.encoded_len());
-    header.encode(&mut data).expect("`reserve` has made enough space");
+    data.reserve(prost::encoding::message::encoded_len(HEADER_FIELD, &header));
+    prost::encoding::message::encode(HEADER_FIELD, &header, &mut data);
     data.freeze()
 }
 
