@@ -420,7 +420,7 @@ impl Listeners {
                 let shedding = Arc::clone(&shedding);
                 let serving = Serving { acceptor, config, threads: threads.clone(), shedding };
                 let serving =
-                    listener.serve_with(serving, router, connections.clone(), stopping.clone());
+                    listener.serve(serving, router, connections.clone(), stopping.clone());
                 tasks.push(tokio::spawn(serving));
             }
         }

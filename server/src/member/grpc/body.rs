@@ -120,8 +120,6 @@ pub(super) struct CallRecord {
     pub(super) details: CallDetails,
     /// The member whose load includes the call.
     pub(super) context: Option<ApiContext>,
-    /// Shared by all open calls whose reply needs nothing more from the client.
-    _open: Option<Arc<()>>,
 }
 
 /// The time of a call, for its log line and its trace.
@@ -137,8 +135,8 @@ impl CallRecord {
         metrics: &Arc<Metrics>,
         method: usize,
         slow: Duration,
-        open_calls: &Arc<()>,
-        (account, memory): (Account, CallMemory),
+        account: Account,
+        memory: CallMemory,
     ) -> Self {
         let counters = metrics.grpc.method(method);
         counters.started.inc();
@@ -159,7 +157,6 @@ impl CallRecord {
             context: None,
             memory,
             account,
-            _open: is_request(method).then(|| Arc::clone(open_calls)),
         }
     }
 
@@ -514,14 +511,15 @@ mod tests {
         METHODS.iter().position(|method| method.1 == name).unwrap()
     }
 
-    fn start(metrics: &Arc<Metrics>, name: &str, open_calls: &Arc<()>) -> CallRecord {
-        CallRecord::start(metrics, method(name), Duration::MAX, open_calls, Default::default())
+    fn start(metrics: &Arc<Metrics>, name: &str) -> CallRecord {
+        let memory = CallMemory::default();
+        CallRecord::start(metrics, method(name), Duration::MAX, memory.account(), memory)
     }
 
     #[test]
     fn unary_calls_count_one_message_each_way() {
         let metrics = Arc::new(Metrics::new(METHODS, false));
-        let start = |name| start(&metrics, name, &Arc::default());
+        let start = |name| start(&metrics, name);
         start("Range").end(Code::Ok);
         start("Range").end(Code::InvalidArgument);
         drop(start("Range"));
@@ -533,17 +531,5 @@ mod tests {
         start("RangeStream").end(Code::InvalidArgument);
         let stream = metrics.grpc.method(method("RangeStream"));
         assert_eq!((stream.started.get(), stream.sent.get()), (1, 0));
-    }
-
-    #[test]
-    fn only_calls_with_an_end_are_open() {
-        let metrics = Arc::new(Metrics::new(METHODS, false));
-        let open_calls = Arc::new(());
-        for (name, expected) in [("Put", true), ("RangeStream", true), ("Watch", false)] {
-            let call = start(&metrics, name, &open_calls);
-            assert_eq!(Arc::strong_count(&open_calls) > 1, expected, "{name}");
-            drop(call);
-            assert_eq!(Arc::strong_count(&open_calls), 1, "{name}");
-        }
     }
 }

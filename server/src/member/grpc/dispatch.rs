@@ -10,7 +10,6 @@ use futures_util::FutureExt as _;
 use http::header::CONTENT_TYPE;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Request, Response};
-use hyper::body::Incoming;
 use quorate_proto::etcdserverpb::auth_server::AuthServer;
 use quorate_proto::etcdserverpb::cluster_server::ClusterServer;
 use quorate_proto::etcdserverpb::kv_server::{Kv, KvServer};
@@ -31,7 +30,7 @@ use super::body::{CallRecord, ReplyBody, until, until_boundary};
 use super::request_body::{RequestBody, Source};
 use super::wire::{self, ClientKind};
 use super::{cut_off, gzip, headers, large_reply, watch};
-use crate::config::{AuthConfig, LimitConfig, ProgressInterval};
+use crate::config::ProgressInterval;
 use crate::member::api::auth::AuthService;
 use crate::member::api::caller::{self, requires_leader};
 use crate::member::api::cluster::ClusterService;
@@ -45,7 +44,7 @@ use crate::member::api::locks::{ElectionService, LockService};
 use crate::member::api::maintenance::MaintenanceService;
 use crate::member::api::methods::{self, METHODS};
 use crate::member::net::{Account, CALLS_MAX, CountedBody, TlsPorts};
-use crate::member::runtime::handle::{Contact, Handle};
+use crate::member::runtime::handle::Contact;
 use crate::telemetry::{MethodKind, Metrics};
 
 /// Election timeouts without a leader after which streams that require one end.
@@ -66,8 +65,6 @@ pub struct Api {
     metrics: Arc<Metrics>,
     message_bytes_max: usize,
     times: CallTimes,
-    /// Shared by all open calls whose reply needs nothing more from the client.
-    open_calls: Arc<()>,
     leaderless: Leaderless,
 
     kv: KvServer<KvService>,
@@ -89,21 +86,7 @@ struct Leaderless {
 }
 
 impl Api {
-    /// Returns the services of the member behind `handle`. `metrics` must have been created with
-    /// [`METHODS`](crate::member::api::METHODS), and only those methods are served.
-    pub fn new(
-        handle: Handle,
-        metrics: Arc<Metrics>,
-        limits: LimitConfig,
-        times: CallTimes,
-    ) -> Arc<Self> {
-        Self::of(
-            Context::new(handle, metrics, limits, AuthConfig::default()),
-            times,
-            TlsPorts::default(),
-        )
-    }
-
+    /// Returns the services of a member. Only the methods that its metrics were created with are served.
     pub(crate) fn of(context: Context, times: CallTimes, tls: TlsPorts) -> Arc<Self> {
         let (metrics, limits) = (context.metrics().clone(), *context.limits());
         // `RequestBody` limits the length of messages, with the error that etcd's clients know.
@@ -118,7 +101,6 @@ impl Api {
         Arc::new(Self {
             message_bytes_max: limits.message_bytes_max(),
             times,
-            open_calls: Arc::default(),
             leaderless: Leaderless::default(),
             kv: kv.max_decoding_message_size(unlimited).max_encoding_message_size(unlimited),
             lease: lease.max_decoding_message_size(unlimited),
@@ -132,27 +114,12 @@ impl Api {
         })
     }
 
-    /// Returns whether a call is open whose reply needs nothing more from the client. Endless streams, like
-    /// watches, do not count.
-    pub fn has_open_calls(&self) -> bool {
-        Arc::strong_count(&self.open_calls) > 1
-    }
-
     pub(super) fn message_bytes_max(&self) -> usize {
         self.message_bytes_max
     }
 
     /// Answers one gRPC call.
-    pub fn call(
-        self: Arc<Self>,
-        request: Request<Incoming>,
-    ) -> impl Future<Output = Response<ReplyBody>> {
-        let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
-        self.call_counted(request.map(|body| CountedBody::without_connection(body, &account)))
-    }
-
-    /// As [`Api::call`], for a request that its connection counts.
-    pub(crate) async fn call_counted(
+    pub(crate) async fn call(
         self: Arc<Self>,
         request: Request<CountedBody>,
     ) -> Response<ReplyBody> {
@@ -194,13 +161,11 @@ impl Api {
         };
         let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
         let has_many_calls = account.calls() >= CALLS_MAX;
-        let (slow, open_calls) = (self.times.slow, &self.open_calls);
         let memory = request.body().call_memory(&account);
         if let Some(token) = caller::token(request.headers()) {
             memory.keep(0, token.len());
         }
-        let mut call =
-            CallRecord::start(&self.metrics, method, slow, open_calls, (account, memory));
+        let mut call = CallRecord::start(&self.metrics, method, self.times.slow, account, memory);
         call.trace(path, request.headers());
         call.context = Some(self.context.clone());
         if has_many_calls && METHODS[method].2 == MethodKind::Unary {
@@ -410,6 +375,7 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::{AuthConfig, LimitConfig};
     use crate::member::runtime::handle::tests::handle;
 
     #[tokio::test]
@@ -423,7 +389,8 @@ mod tests {
         let request = Request::post("/quorate.insight.v1.Insight/Usage")
             .header("content-type", "application/grpc")
             .body(Source::Translated(Body::empty()));
-        let api = Api::new(handle(None), metrics, limits, times);
+        let context = Context::new(handle(None), metrics, limits, AuthConfig::default());
+        let api = Api::of(context, times, TlsPorts::default());
         let reply = api.call_from(request.unwrap(), ClientKind::Library).await;
         let status = Status::from_header_map(reply.headers()).unwrap();
         assert_eq!(status.code(), tonic::Code::Unimplemented);

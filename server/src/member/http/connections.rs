@@ -118,18 +118,8 @@ impl Drop for Counted {
 }
 
 impl Listener {
-    /// Serves `router` in plaintext until `stop` is true, then lets open calls finish.
-    pub async fn serve(
-        self,
-        router: Router,
-        options: ConnectionOptions,
-        stop: watch::Receiver<bool>,
-    ) {
-        self.serve_with(Serving::default(), router, options, stop).await;
-    }
-
-    /// As [`Listener::serve`], with TLS, rules for HTTP and threads.
-    pub(crate) async fn serve_with(
+    /// Serves `router` until `stop` is true, then lets open calls finish.
+    pub(crate) async fn serve(
         self,
         Serving { acceptor, config, threads, shedding }: Serving,
         router: Router,
@@ -363,8 +353,10 @@ mod tests {
             memory: ClientMemory::new(usize::MAX),
         };
         let (stop, stopping) = watch::channel(false);
-        let serve =
-            |path| tokio::spawn(listen(path).serve(router(), options.clone(), stopping.clone()));
+        let serve = |path| {
+            let plain = Serving::default();
+            tokio::spawn(listen(path).serve(plain, router(), options.clone(), stopping.clone()))
+        };
         let servers: Vec<JoinHandle<()>> = paths.iter().map(|path| serve(path)).collect();
 
         let mut first = UnixStream::connect(&paths[0]).await.unwrap();

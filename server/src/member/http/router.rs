@@ -60,7 +60,7 @@ impl Router {
             } else {
                 let serves = link.has_waited || self.serves().await;
                 match self.api().filter(|_| serves) {
-                    Some(api) => api.call_counted(request).await,
+                    Some(api) => api.call(request).await,
                     None => plain(StatusCode::SERVICE_UNAVAILABLE, "the member is stopping\n"),
                 }
             }
@@ -190,7 +190,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::config::{Http2Config, ListenAddr};
-    use crate::member::http::ConnectionOptions;
+    use crate::member::http::{ConnectionOptions, Serving};
     use crate::member::net::{ClientMemory, ConnectionLimit, Listener};
     use crate::telemetry::Metrics;
 
@@ -218,7 +218,7 @@ pub(super) mod tests {
         let (serving, services) = watch::channel(None);
         let router = Router { grpc: true, pages: Some(PageSet::All), services, ..router() };
         let (stop, stopping) = watch::channel(false);
-        let server = tokio::spawn(listener.serve(router, options, stopping));
+        let server = tokio::spawn(listener.serve(Serving::default(), router, options, stopping));
 
         let mut client = UnixStream::connect(&path).await.unwrap();
         client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();

@@ -341,11 +341,6 @@ impl CountedBody {
         reader.set_lagging(&mut reader.state.lock(), !body.is_end_stream());
         Self { body, reader, memory }
     }
-
-    /// Wraps the body of a request whose connection has no [`Intake`].
-    pub(crate) fn without_connection(body: Incoming, account: &Account) -> Self {
-        Self::new(body, Intake::new(&Account::default(), false), account.hold_call())
-    }
 }
 
 impl Body for CountedBody {

@@ -112,7 +112,7 @@ pub(crate) async fn confirm_caller() {
         (!presence.is_confirmed.load(Relaxed)).then(|| Arc::clone(presence))
     };
     let Ok(Some(presence)) = PRESENCE.try_with(unconfirmed) else { return };
-    // A program that calls `Listener::serve` may run the connection on another thread. In this order, that thread either
+    // A runtime with several threads may run the connection on another one. In this order, that thread either
     // sees the waiting write, or has confirmed before the second check.
     let confirmation = presence.confirmation.notified();
     presence.is_awaited.store(true, SeqCst);
