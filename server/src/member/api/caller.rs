@@ -90,9 +90,18 @@ pub(crate) fn requires_leader(headers: &HeaderMap) -> bool {
 impl Caller {
     /// Takes the caller from a request of a client, or from one that [`Caller::request`] made.
     pub(crate) fn take(extensions: &mut Extensions, headers: &HeaderMap) -> Self {
-        let late_reads = extensions.remove();
+        let account = extensions.remove();
+        Self::on(account, extensions, headers)
+    }
+
+    /// As [`Caller::take`], for a request that has no extension with the `account` of its connection.
+    pub(crate) fn on(
+        account: Option<Account>,
+        extensions: &mut Extensions,
+        headers: &HeaderMap,
+    ) -> Self {
         if let Some(outer) = extensions.remove() {
-            return Self { late_reads, repeats: None, ..outer };
+            return Self { late_reads: None, repeats: None, ..outer };
         }
         let token = token(headers).map(|value| {
             let text = value.as_bytes().strip_prefix(b"Bearer ").unwrap_or(value.as_bytes());
@@ -102,13 +111,18 @@ impl Caller {
         // The next attempt of a call that requires a leader could get "no leader", which ends a write.
         let repeats = repeats_refused_calls(headers) && !requires_leader(headers);
         let repeats = repeats.then(|| Repeats::of(headers));
-        let account = extensions.remove().unwrap_or_default();
-        Self { account, token, is_proxied, late_reads, repeats, observer: None }
+        let account = account.unwrap_or_default();
+        Self { account, token, is_proxied, late_reads: None, repeats, observer: None }
+    }
+
+    /// Lets a service leave the large rows of its reply in `late_reads`.
+    pub(crate) fn with_late_reads(self, late_reads: &LateReads) -> Self {
+        Self { late_reads: Some(late_reads.clone()), ..self }
     }
 
     /// Returns a client of the JSON gateway. Its certificate never counts: a browser would lend it to any web page.
     pub(crate) fn by_token(account: Account, metadata: &HeaderMap) -> Self {
-        Self { account, is_proxied: true, ..Self::take(&mut Extensions::new(), metadata) }
+        Self { is_proxied: true, ..Self::on(Some(account), &mut Extensions::new(), metadata) }
     }
 
     pub(super) fn split<T>(request: Request<T>) -> (Self, T) {

@@ -1,7 +1,8 @@
 //! The table of all methods with their policy: the one way into the services.
 //!
-//! The table implements tonic's service traits, and each method begins with [`admit`]. So a request passes the same
-//! check whether it comes from the network, from a lock or from the simulator. A method without a row does not compile.
+//! Each row becomes a function of this module, which begins with [`admit`], and a method of tonic's service trait, which
+//! calls that function. So a request passes the same check whether it comes from the network, from a lock or from the
+//! simulator. A method without a row does not compile.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -127,33 +128,39 @@ macro_rules! methods {
             $($(($other_service, stringify!($other_method), MethodKind::$other_kind),)*)?
         )*];
 
-        $(#[tonic::async_trait]
+        $($(pub(crate) async fn $function(service: &$handler, caller: &Caller, message: $request) -> Result<$reply, Status> {
+            let context = &service.context;
+            let _serving = stages::serve(const { first_stage($service) });
+            Policy::<$request>::check($policy, context, &message)?;
+            $(let needs_quorum: fn(&$request) -> bool = $needs_quorum;
+            if context.holds_calls_of(caller) && needs_quorum(&message) {
+                let is_stream = MethodKind::$kind != MethodKind::Unary;
+                let request = Repeatable { method: stringify!($method), message: &message, is_stream };
+                Box::pin(context.await_contact(caller, request)).await?;
+            })?
+            let need = Need::<$request>::of($need, &message);
+            let entry = audit::Entry::begin(context, caller, stringify!($method), &message);
+            let reply = async {
+                admit(context, caller, &need).await?;
+                // Calls the service's own function of this name, which takes precedence over the trait's.
+                let reply = service.$function(caller, message).await?;
+                if matches!(need, User) {
+                    context.judge(caller, |_| Ok(()))?;
+                }
+                Ok::<_, Status>(reply)
+            }.await;
+            entry.end(reply.as_ref().err());
+            reply
+        })*
+
+        #[tonic::async_trait]
         impl $rpcs for $handler {
             $(type $stream = $stream_type;)?
 
             $(async fn $function(&self, request: Request<$request>) -> Result<Response<$reply>, Status> {
                 $(let asked = Self::$read_metadata(request.metadata());)?
-                let (context, (caller, message)) = (&self.context, Caller::split(request));
-                let _serving = stages::serve(const { first_stage($service) });
-                Policy::<$request>::check($policy, context, &message)?;
-                $(let needs_quorum: fn(&$request) -> bool = $needs_quorum;
-                if context.holds_calls_of(&caller) && needs_quorum(&message) {
-                    let is_stream = MethodKind::$kind != MethodKind::Unary;
-                    let request = Repeatable { method: stringify!($method), message: &message, is_stream };
-                    Box::pin(context.await_contact(&caller, request)).await?;
-                })?
-                let need = Need::<$request>::of($need, &message);
-                let entry = audit::Entry::begin(context, &caller, stringify!($method), &message);
-                let reply = async {
-                    admit(context, &caller, &need).await?;
-                    // Calls the service's own function of this name, which takes precedence over the trait's.
-                    let reply = self.$function(&caller, message).await?;
-                    if matches!(need, User) {
-                        context.judge(&caller, |_| Ok(()))?;
-                    }
-                    Ok(Response::new(reply))
-                }.await;
-                entry.end(reply.as_ref().err());
+                let (caller, message) = Caller::split(request);
+                let reply = $function(self, &caller, message).await.map(Response::new);
                 $(let reply = reply.map(|response| self.$add_metadata(&caller, asked, response));)?
                 reply
             })*

@@ -27,7 +27,7 @@ const EARLY_BYTES_MAX: usize = SMALL_BYTES_MAX;
 /// A step of a measurement reads only the index. Eight such steps take about as long as one step that reads rows.
 const MEASURE_STEPS_PER_TURN: usize = if cfg!(test) { 2 } else { 8 };
 
-/// The late reads of one call, in the order of their operations. A request has this extension if its sender can take them.
+/// The late reads of one call, in the order of their operations. A caller has this list if it can take them.
 #[derive(Clone, Default)]
 pub(crate) struct LateReads(Arc<Mutex<Vec<LateRead>>>);
 

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
+use http::header::CONTENT_TYPE;
 use http::{HeaderMap, Response};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::Full;
+use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Code, Status};
 
 use super::wire::respell_status;
@@ -411,6 +413,23 @@ impl Body for ReplyBody {
     fn size_hint(&self) -> SizeHint {
         self.inner.size_hint() + SizeHint::with_exact(self.unsent_bytes() as u64)
     }
+}
+
+/// Returns a message with its prefix.
+pub(super) fn encode(message: &impl prost::Message) -> Bytes {
+    let len = message.encoded_len();
+    let mut encoded = Vec::with_capacity(PREFIX_LEN + len);
+    encoded.put_u8(0);
+    encoded.put_u32(u32::try_from(len).expect("a message has at most one large row"));
+    message.encode_raw(&mut encoded);
+    encoded.into()
+}
+
+/// Returns a response with the messages and the trailers of `body`.
+pub(super) fn response(body: tonic::body::Body) -> Response<tonic::body::Body> {
+    let mut response = Response::new(body);
+    response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response
 }
 
 /// Returns the trailers that end a call.

@@ -7,14 +7,16 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use http::header::CONTENT_TYPE;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Request, Response};
 use quorate_proto::etcdserverpb::auth_server::AuthServer;
 use quorate_proto::etcdserverpb::cluster_server::ClusterServer;
-use quorate_proto::etcdserverpb::kv_server::{Kv, KvServer};
+use quorate_proto::etcdserverpb::kv_server::KvServer;
 use quorate_proto::etcdserverpb::lease_server::LeaseServer;
 use quorate_proto::etcdserverpb::maintenance_server::MaintenanceServer;
+use quorate_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use quorate_proto::grpc_health::health_server::HealthServer;
 use quorate_proto::insightpb::insight_server::InsightServer;
 use quorate_proto::v3electionpb::election_server::ElectionServer;
@@ -29,7 +31,7 @@ use tower::util::BoxCloneSyncService;
 use super::body::{CallRecord, ReplyBody, until, until_boundary};
 use super::request_body::{RequestBody, Source};
 use super::wire::{self, ClientKind};
-use super::{cut_off, gzip, headers, large_reply, watch};
+use super::{cut_off, gzip, headers, range_stream, unary, watch};
 use crate::config::ProgressInterval;
 use crate::member::api::auth::AuthService;
 use crate::member::api::caller::{self, requires_leader};
@@ -67,6 +69,8 @@ pub struct Api {
     times: CallTimes,
     leaderless: Leaderless,
 
+    /// Answers the calls of the KV service that bypass tonic.
+    kv_service: KvService,
     kv: KvServer<KvService>,
     lease: LeaseServer<LeaseService>,
     cluster: ClusterServer<ClusterService>,
@@ -102,7 +106,8 @@ impl Api {
             message_bytes_max: limits.message_bytes_max(),
             times,
             leaderless: Leaderless::default(),
-            kv: kv.max_decoding_message_size(unlimited).max_encoding_message_size(unlimited),
+            kv_service: KvService::new(context.clone()),
+            kv: kv.max_decoding_message_size(unlimited),
             lease: lease.max_decoding_message_size(unlimited),
             cluster: cluster.max_decoding_message_size(unlimited),
             maintenance: maintenance.max_decoding_message_size(unlimited),
@@ -122,10 +127,11 @@ impl Api {
     pub(crate) async fn call(
         self: Arc<Self>,
         request: Request<CountedBody>,
+        account: Account,
     ) -> Response<ReplyBody> {
         let client = ClientKind::of(request.headers());
         let content_type = wire::content_type_with_codec(request.headers());
-        let mut reply = self.call_from(request.map(Source::Network), client).await;
+        let mut reply = self.call_from(request.map(Source::Network), account, client).await;
         if client == ClientKind::Unknown {
             // Without the box, each call would carry the memory of this future.
             reply = Box::pin(wire::in_etcd_frames(reply)).await;
@@ -140,6 +146,7 @@ impl Api {
     pub(super) async fn call_from(
         self: Arc<Self>,
         mut request: Request<Source>,
+        account: Account,
         client: ClientKind,
     ) -> Response<ReplyBody> {
         let deadline = match headers::check_call(request.method(), request.headers()) {
@@ -159,7 +166,6 @@ impl Api {
             }
             Err(status) => return ReplyBody::refusal(status),
         };
-        let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
         let has_many_calls = account.calls() >= CALLS_MAX;
         let memory = request.body().call_memory(&account);
         if let Some(token) = caller::token(request.headers()) {
@@ -183,8 +189,7 @@ impl Api {
             request = request.map(wire::first_message);
         }
         let request = request.map(|body| RequestBody::new(body, is_gzip, limits, &call));
-        // Each layer around the large future would copy it.
-        let answer = Box::pin(self.answer(method, request));
+        let answer = self.answer(method, request);
         let answer = call.timing.stopwatch.scope(call.details.scope(answer));
         let reply = match headers::until(deadline, call.memory.scope(answer)).await {
             Ok(reply) if METHODS[method].2 == MethodKind::Unary => reply,
@@ -258,33 +263,40 @@ impl Api {
         }
     }
 
-    async fn answer_kv(
+    /// Returns the future that answers a call of `METHODS[method]`.
+    ///
+    /// Without the box, each call would carry the memory of the largest of these futures, and each layer would copy it.
+    fn answer(
         &self,
-        method: &str,
+        method: usize,
         request: Request<RequestBody>,
-    ) -> Result<Response<Body>, Infallible> {
-        let context = &self.context;
-        let kv = KvService::new(context.clone());
-        // Without the boxes, each call would carry the memory of the largest of these futures.
-        Ok(match method {
-            "Range" => {
-                Box::pin(large_reply::answer(context, request, |it| Kv::range(&kv, it))).await
-            }
-            "Txn" => Box::pin(large_reply::answer(context, request, |it| Kv::txn(&kv, it))).await,
-            "DeleteRange" => {
-                Box::pin(large_reply::answer(context, request, |it| Kv::delete_range(&kv, it)))
-                    .await
-            }
-            "Put" => Box::pin(large_reply::answer(context, request, |it| Kv::put(&kv, it))).await,
-            "RangeStream" => Box::pin(super::range_stream::answer(&kv, request)).await,
-            _ => return self.kv.clone().call(request).await,
-        })
+    ) -> BoxFuture<'_, Response<Body>> {
+        let (service, name, _) = METHODS[method];
+        let is_direct =
+            service == "etcdserverpb.KV" && !gzip::is_other_compression(request.headers());
+        let answer = match name {
+            "Range" if is_direct => unary::answer::<RangeRequest>,
+            "Put" if is_direct => unary::answer::<PutRequest>,
+            "Txn" if is_direct => unary::answer::<TxnRequest>,
+            "DeleteRange" if is_direct => unary::answer::<DeleteRangeRequest>,
+            _ => return Box::pin(self.call_service(method, request)),
+        };
+        answer(&self.context, &self.kv_service, request)
     }
 
     /// Passes a call to the service of `METHODS[method]`.
-    async fn answer(&self, method: usize, request: Request<RequestBody>) -> Response<Body> {
+    async fn call_service(
+        &self,
+        method: usize,
+        mut request: Request<RequestBody>,
+    ) -> Response<Body> {
+        let account = request.body().account.clone();
+        request.extensions_mut().insert(account);
         let Ok(reply) = match METHODS[method].0 {
-            "etcdserverpb.KV" => self.answer_kv(METHODS[method].1, request).await,
+            "etcdserverpb.KV" if METHODS[method].1 == "RangeStream" => {
+                Ok(Box::pin(range_stream::answer(&self.kv_service, request)).await)
+            }
+            "etcdserverpb.KV" => self.kv.clone().call(request).await,
             "etcdserverpb.Watch" => {
                 let interval = self.times.progress_interval;
                 Ok(watch::answer(self.context.clone(), request, interval))
@@ -391,7 +403,7 @@ mod tests {
             .body(Source::Translated(Body::empty()));
         let context = Context::new(handle(None), metrics, limits, AuthConfig::default());
         let api = Api::of(context, times, TlsPorts::default());
-        let reply = api.call_from(request.unwrap(), ClientKind::Library).await;
+        let reply = api.call_from(request.unwrap(), Account::default(), ClientKind::Library).await;
         let status = Status::from_header_map(reply.headers()).unwrap();
         assert_eq!(status.code(), tonic::Code::Unimplemented);
     }

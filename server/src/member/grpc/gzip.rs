@@ -36,6 +36,11 @@ pub(super) fn take_header(headers: &mut HeaderMap) -> bool {
         && headers.remove(ENCODING).is_some()
 }
 
+/// Returns whether a call still names a compression after [`take_header`]. tonic refuses such a call.
+pub(super) fn is_other_compression(headers: &HeaderMap) -> bool {
+    header(headers, ENCODING).is_some_and(|name| name != "identity")
+}
+
 /// Returns the messages of `source`, none of which is compressed or longer than `len_max`.
 pub(super) fn decompressed(source: Source, len_max: usize, memory: Held) -> Source {
     let messages = Messages { source, buffer: BytesMut::new(), len_max, memory };

@@ -16,60 +16,22 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::stream;
 use http_body::Frame;
 use http_body_util::StreamBody;
-use parking_lot::Mutex;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
-use quorate_proto::Codec;
 use quorate_proto::etcdserverpb::response_op::Response as Operation;
 use quorate_proto::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse, TxnResponse};
-use tonic::server::Grpc;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
 use super::body::trailers;
-use super::request_body::RequestBody;
 use crate::member::api::context::Context;
 use crate::member::api::errors::reply_too_large;
-use crate::member::api::rows::{LateRead, LateReads};
+use crate::member::api::rows::LateRead;
 use crate::telemetry::stages::{self, Stopwatch};
 
 /// The longest message that etcd sends, in bytes.
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 /// The field number of `TxnResponse.responses`.
 const RESPONSES: u32 = 3;
-
-/// Answers a unary call by `method`, which may leave out late rows.
-pub(super) async fn answer<T, R, F>(
-    context: &Context,
-    mut request: http::Request<RequestBody>,
-    method: impl Fn(Request<T>) -> F,
-) -> http::Response<tonic::body::Body>
-where
-    T: Message + Default + 'static,
-    R: Reply + 'static,
-    F: Future<Output = Result<Response<R>, Status>>,
-{
-    let late = LateReads::default();
-    request.extensions_mut().insert(late.clone());
-    let large = Mutex::new(None);
-    let service = tower::service_fn(|request| {
-        let reply = method(request);
-        async {
-            let mut reply = reply.await?;
-            let reads = late.take();
-            if !reads.is_empty() {
-                *large.lock() = Some(Layout::of(std::mem::take(reply.get_mut()), reads)?);
-            }
-            Ok::<_, Status>(reply)
-        }
-    });
-    // `RequestBody` limits the length of the request.
-    let mut grpc = Grpc::new(Codec::default()).max_decoding_message_size(usize::MAX);
-    let reply = grpc.unary(service, request).await;
-    match large.into_inner() {
-        Some(layout) => reply.map(|_| layout.into_body(context.clone())),
-        None => reply,
-    }
-}
 
 /// A message whose late rows are not read yet.
 #[derive(Default)]
@@ -93,7 +55,7 @@ pub(super) struct Unplaced {
 }
 
 /// A reply that may lack late rows.
-pub(super) trait Reply: Message + Default {
+pub(super) trait Reply: Message {
     fn lay_out(self, unplaced: &mut Unplaced) -> Layout;
 }
 
@@ -152,7 +114,7 @@ impl Layout {
     ///
     /// # Errors
     /// If the message is longer than any that etcd sends.
-    fn of(reply: impl Reply, reads: Vec<LateRead>) -> Result<Self, Status> {
+    pub(super) fn of(reply: impl Reply, reads: Vec<LateRead>) -> Result<Self, Status> {
         let mut unplaced = Unplaced { reads: reads.into_iter().peekable(), position: 0 };
         let layout = reply.lay_out(&mut unplaced);
         assert!(unplaced.reads.peek().is_none(), "each late read belongs to an operation");
@@ -181,7 +143,7 @@ impl Layout {
         self
     }
 
-    fn into_body(self, context: Context) -> tonic::body::Body {
+    pub(super) fn into_body(self, context: Context) -> tonic::body::Body {
         let frames = stream::unfold(Some((self, context, Stopwatch::current())), async |state| {
             let (mut layout, context, stopwatch) = state?;
             let piece = {
@@ -245,15 +207,17 @@ fn append_rows(field: u32, kvs: Vec<Bytes>, piece: &mut BytesMut) {
 mod tests {
     use std::sync::atomic::Ordering::Relaxed;
 
-    use quorate_proto::etcdserverpb::kv_server::Kv;
     use quorate_proto::etcdserverpb::request_op::Request as Op;
     use quorate_proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
 
     use super::*;
     use crate::logic::mvcc::read::PIN_MS_MAX;
     use crate::logic::watch::PREFIX_LEN;
+    use crate::member::api::caller::Caller;
     use crate::member::api::context::tests::{context, put};
     use crate::member::api::kv::KvService;
+    use crate::member::api::methods;
+    use crate::member::api::rows::LateReads;
 
     fn filled() -> Context {
         let context = context();
@@ -276,9 +240,16 @@ mod tests {
             serializable: true,
             ..range.clone()
         };
-        let mut request = Request::new(range);
-        late.map(|late| request.extensions_mut().insert(late.clone()));
-        Kv::range(&KvService::new(context.clone()), request).await.unwrap().into_inner()
+        let caller = late.into_iter().fold(Caller::default(), Caller::with_late_reads);
+        methods::range(&KvService::new(context.clone()), &caller, range).await.unwrap()
+    }
+
+    async fn txn(context: &Context, success: Vec<RequestOp>) -> Layout {
+        let late = LateReads::default();
+        let caller = Caller::default().with_late_reads(&late);
+        let txn = TxnRequest { success, ..Default::default() };
+        let reply = methods::txn(&KvService::new(context.clone()), &caller, txn).await.unwrap();
+        Layout::of(reply, late.take()).unwrap()
     }
 
     #[tokio::test]
@@ -324,12 +295,7 @@ mod tests {
                 RangeRequest { key, range_end, revision, serializable: true, ..Default::default() };
             RequestOp { request: Some(Op::RequestRange(range)) }
         };
-        let late = LateReads::default();
-        let mut request =
-            Request::new(TxnRequest { success: vec![range(0), range(70)], ..Default::default() });
-        request.extensions_mut().insert(late.clone());
-        let reply = Kv::txn(&KvService::new(context.clone()), request).await.unwrap().into_inner();
-        let mut layout = Layout::of(reply, late.take()).unwrap();
+        let mut layout = txn(&context, vec![range(0), range(70)]).await;
         let view = context.handle().view();
         let current = view.current_revision();
         view.write().compact(current).unwrap();
@@ -346,11 +312,7 @@ mod tests {
         put(&context, "large", &"v".repeat(70_000));
         let get = RangeRequest { key: "large".into(), serializable: true, ..Default::default() };
         let success = vec![RequestOp { request: Some(Op::RequestRange(get)) }; 100];
-        let late = LateReads::default();
-        let mut request = Request::new(TxnRequest { success, ..Default::default() });
-        request.extensions_mut().insert(late.clone());
-        let reply = Kv::txn(&KvService::new(context.clone()), request).await.unwrap().into_inner();
-        let mut layout = Layout::of(reply, late.take()).unwrap();
+        let mut layout = txn(&context, success).await;
 
         layout.next_piece(&context).await.unwrap();
         let now_ms = context.handle().view().clock_ms();

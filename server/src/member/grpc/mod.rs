@@ -4,6 +4,7 @@
 //! - `headers` reads content type, deadline and etcd's metadata.
 //! - `request_body` limits and counts requests, and `lists` measures them before they are decoded.
 //! - `body` records calls, and counts their replies.
+//! - `unary` answers the frequent calls of the KV service without tonic.
 //! - `large_reply`, `range_stream` and `watch` replace tonic's buffers where these would take too much memory.
 //! - `gzip` decompresses requests.
 //! - `wire` gives a reply the frames and the status headers that etcd would send.
@@ -19,6 +20,7 @@ mod large_reply;
 mod lists;
 mod range_stream;
 mod request_body;
+mod unary;
 mod watch;
 mod wire;
 

@@ -5,21 +5,18 @@
 
 use std::convert::Infallible;
 
-use bytes::{BufMut as _, Bytes};
 use futures_util::{StreamExt as _, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use parking_lot::Mutex;
-use prost::Message as _;
 use quorate_proto::Codec;
 use quorate_proto::etcdserverpb::RangeStreamResponse;
 use quorate_proto::etcdserverpb::kv_server::Kv;
 use tonic::Status;
 use tonic::server::Grpc;
 
-use super::body::trailers;
+use super::body::{encode, trailers};
 use super::request_body::RequestBody;
-use crate::logic::watch::PREFIX_LEN;
 use crate::member::api::kv::KvService;
 
 pub(super) async fn answer(
@@ -52,13 +49,4 @@ pub(super) async fn answer(
         Some((Ok::<_, Infallible>(frame), rest))
     });
     reply.map(|_| tonic::body::Body::new(StreamBody::new(frames)))
-}
-
-fn encode(message: &RangeStreamResponse) -> Bytes {
-    let len = message.encoded_len();
-    let mut encoded = Vec::with_capacity(PREFIX_LEN + len);
-    encoded.put_u8(0);
-    encoded.put_u32(u32::try_from(len).expect("a message has at most one large row"));
-    message.encode(&mut encoded).expect("a vector grows");
-    encoded.into()
 }

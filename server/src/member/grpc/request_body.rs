@@ -1,5 +1,6 @@
 //! The body of a request: it refuses large messages, and counts the memory of each message before it is decoded.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -16,7 +17,7 @@ use crate::logic::watch::PREFIX_LEN;
 use crate::member::api::errors::Refusal;
 use crate::member::api::methods::METHODS;
 use crate::member::api::validate;
-use crate::member::api::watch::take_front;
+use crate::member::api::watch::{split_message, take_front};
 use crate::member::net::{Account, CallMemory, CountedBody, PrefixFirst};
 use crate::telemetry::{MethodKind, Metrics};
 
@@ -72,7 +73,7 @@ pub(super) struct RequestBody {
     /// The beginning of the next such message.
     unmeasured: BytesMut,
     pieces: PrefixFirst,
-    account: Account,
+    pub(super) account: Account,
     /// The memory of the call, which includes the request.
     memory: CallMemory,
     /// The bytes of the request in `memory`.
@@ -143,7 +144,7 @@ impl RequestBody {
             grpc.method(self.method).received.inc_by(counted.messages);
         }
 
-        // A message counts in full as soon as its length is known, because tonic allocates it then.
+        // A message counts in full as soon as its length is known, because its buffer is allocated then.
         let added_bytes = data.len() + self.framing.missing_bytes;
         let buffered_bytes = before.arrived_bytes() + added_bytes;
         self.hold(match self.retention() {
@@ -169,7 +170,7 @@ impl RequestBody {
         while let Some((&[flag, len @ ..], behind)) = rest.split_first_chunk::<PREFIX_LEN>() {
             let message;
             (message, rest) = behind.split_at(u32::from_be_bytes(len) as usize);
-            // tonic refuses any other flag before it decodes.
+            // A message with any other flag is refused before it is decoded.
             if flag == 0 {
                 let lists = shape.measure(message)?;
                 if lists.operations > validate::total_max(self.limits.txn_ops_max) {
@@ -182,10 +183,49 @@ impl RequestBody {
         Ok(data)
     }
 
+    /// Reads a request that consists of one message.
+    ///
+    /// The message is copied, because even a tiny one would otherwise keep a whole read buffer of its connection, which no
+    /// account counts any more.
+    ///
+    /// # Errors
+    /// The body is refused, or does not have exactly one valid message.
+    pub(super) async fn only_message<T: prost::Message + Default>(&mut self) -> Result<T, Status> {
+        let mut buffer = BytesMut::new();
+        let mut message = None;
+        while let Some(data) = poll_fn(|cx| self.poll_counted(cx)).await? {
+            // A buffer that grows is copied. A message with lists arrives whole.
+            let missing_bytes = if self.shape.is_some() { 0 } else { self.framing.missing_bytes };
+            buffer.reserve(data.len() + missing_bytes);
+            buffer.extend_from_slice(&data);
+            while let Some(encoded) = split_plain_message(&mut buffer)? {
+                if message.is_some() {
+                    return Err(Status::internal("More than one request message."));
+                }
+                message =
+                    Some(T::decode(encoded).map_err(|error| Status::internal(error.to_string()))?);
+            }
+            if self.framing.is_between_messages() && self.is_end_stream() {
+                break;
+            }
+        }
+        message.ok_or_else(|| Status::internal("Missing request message."))
+    }
+
+    /// Returns the next piece for tonic.
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         if let Some(rest) = self.pieces.take_rest() {
             return Poll::Ready(Ok(Some(rest)));
         }
+        let mut data = ready!(self.poll_counted(cx))?;
+        if self.retention() == Retention::Call {
+            data = data.map(|data| self.pieces.cut(data));
+        }
+        Poll::Ready(Ok(data))
+    }
+
+    /// Returns the next bytes of the body, once they are counted.
+    fn poll_counted(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
             if self.retention() == Retention::Message {
                 self.hold(self.framing.arrived_bytes() + self.framing.missing_bytes)?;
@@ -200,13 +240,20 @@ impl RequestBody {
             if let Some(shape) = self.shape {
                 data = self.measured(shape, data)?;
             }
-            if self.retention() == Retention::Call {
-                data = self.pieces.cut(data);
-            }
             if !data.is_empty() {
                 return Poll::Ready(Ok(Some(data)));
             }
         }
+    }
+}
+
+/// As [`split_message`], but refuses a message that is still marked as compressed.
+fn split_plain_message(buffer: &mut BytesMut) -> Result<Option<Bytes>, Status> {
+    match buffer.first() {
+        Some(flag @ 1..) => Err(Status::internal(format!(
+            "the request has the compression flag {flag}; send 0, or 1 with `grpc-encoding: gzip`"
+        ))),
+        _ => Ok(split_message(buffer)),
     }
 }
 
@@ -236,6 +283,70 @@ impl Body for RequestBody {
         match &self.inner {
             Source::Network(body) if !self.pieces.has_rest() => body.size_hint(),
             Source::Network(_) | Source::Translated(_) => SizeHint::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::stream;
+    use http_body_util::StreamBody;
+    use quorate_proto::etcdserverpb::{Compare, PutRequest, TxnRequest};
+    use tonic::Code;
+
+    use super::*;
+    use crate::member::api::methods;
+    use crate::member::grpc::body::encode;
+
+    /// Returns the body of a call of the KV service, whose client sends `bytes` in pieces.
+    fn body(method: &str, bytes: &[u8], piece_len: usize) -> RequestBody {
+        let frame = |piece| Ok::<_, Status>(Frame::data(Bytes::copy_from_slice(piece)));
+        let frames = stream::iter(Vec::from_iter(bytes.chunks(piece_len).map(frame)));
+        let source = Source::Translated(tonic::body::Body::new(StreamBody::new(frames)));
+        let method = methods::find(&format!("/etcdserverpb.KV/{method}")).unwrap();
+        let metrics = Arc::new(Metrics::new(METHODS, false));
+        let memory = CallMemory::default();
+        let call = CallRecord::start(&metrics, method, Duration::MAX, memory.account(), memory);
+        RequestBody::new(
+            source,
+            false,
+            LimitConfig { txn_ops_max: 9, request_bytes_max: 99 },
+            &call,
+        )
+    }
+
+    #[tokio::test]
+    async fn only_message_is_read_in_pieces_of_any_size() {
+        let put = PutRequest { key: "key".into(), value: "value".into(), ..Default::default() };
+        let txn = TxnRequest { compare: vec![Compare::default(); 5], ..Default::default() };
+        for piece_len in 1..20 {
+            let read = body("Put", &encode(&put), piece_len).only_message::<PutRequest>().await;
+            assert_eq!(read.unwrap(), put);
+            let read = body("Txn", &encode(&txn), piece_len).only_message::<TxnRequest>().await;
+            assert_eq!(read.unwrap(), txn);
+        }
+    }
+
+    #[tokio::test]
+    async fn anything_but_one_valid_message_is_refused() {
+        for (bytes, code, text) in [
+            (&b""[..], Code::Internal, "Missing request message"),
+            (&[0; 10], Code::Internal, "More than one request message"),
+            (&[0; 7], Code::Unknown, "ended within a message"),
+            (b"\0\0\0\0\x02\x08", Code::Unknown, "ended within a message"),
+            (b"\x01\0\0\0\0", Code::Internal, "compression flag 1"),
+            (b"\0\0\0\0\x01\xff", Code::Internal, "failed to decode"),
+            (b"\0\x7f\0\0\0", Code::ResourceExhausted, "larger than max"),
+        ] {
+            for piece_len in 1..=10 {
+                let put = body("Put", bytes, piece_len).only_message::<PutRequest>().await;
+                let txn = body("Txn", bytes, piece_len).only_message::<TxnRequest>().await;
+                for status in [put.unwrap_err(), txn.unwrap_err()] {
+                    assert!(status.code() == code && status.message().contains(text), "{status}");
+                }
+            }
         }
     }
 }

@@ -4,8 +4,7 @@ use std::pin::Pin;
 use std::task::{Context as TaskContext, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
-use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Request, Response};
+use http::{Request, Response};
 use http_body::{Body, Frame};
 use prost::Message as _;
 use quorate_proto::etcdserverpb::WatchRequest;
@@ -13,7 +12,7 @@ use tokio_stream::Stream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::Status;
 
-use super::body::trailers;
+use super::body::{response, trailers};
 use super::request_body::RequestBody;
 use crate::config::ProgressInterval;
 use crate::member::api::caller::Caller;
@@ -48,9 +47,7 @@ pub(super) fn answer(
     });
     let stream = WatchStream::open(context, caller, requests, progress_interval);
     let replies = Replies { stream, end, has_ended: false };
-    let mut response = Response::new(tonic::body::Body::new(replies));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    response
+    response(tonic::body::Body::new(replies))
 }
 
 struct Replies {

@@ -49,7 +49,6 @@ impl Router {
         account: Account,
         link: Arc<Link>,
     ) -> Result<Response<ReplyBody>, Infallible> {
-        request.extensions_mut().insert(account.clone());
         let response = if account.is_evicted() {
             evicted()
         } else if self.grpc && is_call(&request) {
@@ -60,11 +59,12 @@ impl Router {
             } else {
                 let serves = link.has_waited || self.serves().await;
                 match self.api().filter(|_| serves) {
-                    Some(api) => api.call(request).await,
+                    Some(api) => api.call(request, account.clone()).await,
                     None => plain(StatusCode::SERVICE_UNAVAILABLE, "the member is stopping\n"),
                 }
             }
         } else {
+            request.extensions_mut().insert(account.clone());
             // Without the box, each RPC would carry the memory of this future.
             Box::pin(self.answer_http(request, &link)).await
         };

@@ -129,9 +129,8 @@ impl Call {
         *request.method_mut() = Method::POST;
         *request.uri_mut() = route.grpc_path();
         request.extensions_mut().insert(Caller::by_token(account.clone(), &metadata));
-        request.extensions_mut().insert(account.clone());
         *request.headers_mut() = metadata;
-        let reply = api.call_from(request, ClientKind::Library).await;
+        let reply = api.call_from(request, account.clone(), ClientKind::Library).await;
         Replies::new(reply, &route, needs_whole_replies, account)
     }
 }
