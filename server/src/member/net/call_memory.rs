@@ -9,6 +9,10 @@ use tokio::time::Instant;
 use super::client_memory::{Account, CALL_BYTES, Held};
 use super::turn::{RENEWAL_INTERVAL, Turn};
 
+/// The estimate [`CALL_BYTES`] stands for a call whose token, request and rows have up to this size together. So a small
+/// call takes the budget's lock only when it begins and ends, and no call counts more than a twelfth too little.
+const USUAL_MESSAGE_BYTES: usize = 512;
+
 tokio::task_local! {
     /// The call that the task answers.
     static CALL: CallMemory;
@@ -143,6 +147,7 @@ impl CallMemory {
 
 impl Call {
     fn update(&mut self) {
-        self.held.set_bytes(CALL_BYTES + self.kept_bytes + self.passing_bytes);
+        let message_bytes = self.kept_bytes + self.passing_bytes;
+        self.held.set_bytes(CALL_BYTES + message_bytes.saturating_sub(USUAL_MESSAGE_BYTES));
     }
 }

@@ -32,7 +32,7 @@ use super::turn::{Turn, WaitingResponses};
 use crate::config::process_memory;
 use crate::member::fair::{Client, FairSemaphore, Permit, user_id};
 
-/// The memory of a call beside its messages, in bytes.
+/// The memory of a call with short messages, in bytes.
 pub(super) const CALL_BYTES: usize = 6 << 10;
 /// The memory of a piece of a stream beside its bytes. The stream itself counts as a call.
 const PIECE_BYTES: usize = 1 << 10;
