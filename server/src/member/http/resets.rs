@@ -26,7 +26,7 @@ thread_local! {
     static IS_DRY: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs the streams of one connection in the turns of its share.
+/// Runs each stream of one connection in a task of its own, in the turns of the connection's share.
 #[derive(Clone)]
 pub(super) struct Streams {
     pub(super) share: Share,
@@ -39,13 +39,14 @@ pub(super) struct UnlessReset<T>(pub(super) BoxFuture<'static, T>);
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
     fn execute(&self, stream: F) {
         let mut stream = Box::pin(stream);
-        self.share.execute(self.presence.scope(poll_fn(move |cx| {
+        let polls = poll_fn(move |cx| {
             IS_DRY.set(true);
             let polled = stream.poll_unpin(cx);
             // A stream that sends its response has no call any more, so its first poll was a real one.
             let has_skipped_call = !IS_DRY.replace(false);
             if polled.is_pending() && has_skipped_call { stream.poll_unpin(cx) } else { polled }
-        })));
+        });
+        tokio::spawn(self.presence.scope(self.share.clone().run(polls)));
     }
 }
 

@@ -6,6 +6,8 @@
 //! HPACK (RFC 7541) lets a later request refer to the fields of an earlier one, by their position in a table. The
 //! replaced field has the same position.
 
+use std::ops::Range;
+
 use bytes::BytesMut;
 use http::uri::Authority;
 
@@ -33,31 +35,52 @@ const CHARACTERS: [&[u8]; 13] = [
     b"\0$@[]~",
 ];
 
+/// A value of `:authority` that h2 refuses, by its position in a frame.
+enum Invalid {
+    /// `at` is the length of the value, or else the single byte that stands for the name with an empty value.
+    Empty { at: usize, has_length: bool },
+    /// `at` is the first byte of the length.
+    Malformed { at: usize, value: Range<usize> },
+}
+
+/// Returns whether [`replace_authority`] would change a frame with headers.
+pub(super) fn has_invalid_authority(frame: &[u8]) -> bool {
+    find_invalid(frame).is_some()
+}
+
 /// Replaces the value of `:authority` in a frame with headers, unless h2 accepts the value.
 pub(super) fn replace_authority(frame: &mut BytesMut) {
+    match find_invalid(frame) {
+        None => {}
+        Some(Invalid::Empty { at, has_length }) => {
+            // The longer field could push the oldest one out of a full table too early. Clients with an empty value have
+            // few fields.
+            let behind = frame.split_off(at + 1);
+            frame.truncate(at);
+            frame.extend_from_slice(if has_length { b"\x01a" } else { b"\x01\x01a" });
+            frame.extend_from_slice(&behind);
+            let len = u32::try_from(frame.len() - FRAME_HEAD_BYTES).unwrap_or(u32::MAX);
+            frame[..3].copy_from_slice(&len.to_be_bytes()[1..]);
+        }
+        Some(Invalid::Malformed { at, value }) => {
+            frame[value].fill(b'a');
+            frame[at] &= !HUFFMAN;
+        }
+    }
+}
+
+fn find_invalid(frame: &[u8]) -> Option<Invalid> {
     let flags = frame[4];
     let before_fields = usize::from(flags & PADDED != 0) + 5 * usize::from(flags & PRIORITY != 0);
-    let Some((at, has_value)) = find_authority(frame, FRAME_HEAD_BYTES + before_fields) else {
-        return;
-    };
+    let (at, has_length) = find_authority(frame, FRAME_HEAD_BYTES + before_fields)?;
     let mut fields = Fields { frame, at };
-    let Some(len) = (if has_value { fields.integer(7) } else { Some(0) }) else { return };
-    let (begin, is_huffman) = (fields.at, frame[at] & HUFFMAN != 0);
+    let len = if has_length { fields.integer(7)? } else { 0 };
     if len == 0 {
-        // The longer field could push the oldest one out of a full table too early. Clients with an empty value have few
-        // fields.
-        let behind = frame.split_off(at + 1);
-        frame.truncate(at);
-        frame.extend_from_slice(if has_value { b"\x01a" } else { b"\x01\x01a" });
-        frame.extend_from_slice(&behind);
-        let len = u32::try_from(frame.len() - FRAME_HEAD_BYTES).unwrap_or(u32::MAX);
-        frame[..3].copy_from_slice(&len.to_be_bytes()[1..]);
-    } else if let Some(value) = frame.get_mut(begin..begin + len)
-        && !is_valid(value, is_huffman)
-    {
-        value.fill(b'a');
-        frame[at] &= !HUFFMAN;
+        return Some(Invalid::Empty { at, has_length });
     }
+    let value = fields.at..fields.at + len;
+    let is_valid = is_valid(frame.get(value.clone())?, frame[at] & HUFFMAN != 0);
+    (!is_valid).then_some(Invalid::Malformed { at, value })
 }
 
 fn is_valid(value: &[u8], is_huffman: bool) -> bool {

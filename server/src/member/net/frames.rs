@@ -8,7 +8,7 @@
 use bytes::{Buf as _, BytesMut};
 use tokio::io::ReadBuf;
 
-use super::authority::replace_authority;
+use super::authority::{has_invalid_authority, replace_authority};
 
 /// The largest HTTP/2 frame that the server receives, in bytes.
 pub(crate) const FRAME_BYTES_MAX: u32 = 256 << 10;
@@ -202,12 +202,7 @@ fn unchanged_frame_bytes(bytes: &[u8]) -> Option<usize> {
     let is_unchanged = match kind {
         DATA => frame_bytes > FRAME_HEAD_BYTES,
         PING => flags & ACK == 0,
-        HEADERS => {
-            let frame = bytes.get(..frame_bytes)?;
-            let mut repaired = BytesMut::from(frame);
-            replace_authority(&mut repaired);
-            repaired == frame
-        }
+        HEADERS => !has_invalid_authority(bytes.get(..frame_bytes)?),
         _ => true,
     };
     is_unchanged.then_some(frame_bytes)

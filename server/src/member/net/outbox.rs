@@ -117,10 +117,9 @@ impl Outbox {
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         while !self.unsent.is_empty() {
-            let waiting = std::iter::once(&*self.unsent);
-            let all: Vec<_> =
-                waiting.chain(data.iter().map(|part| &**part)).map(IoSlice::new).collect();
-            let written = ready!(Pin::new(&mut *stream).poll_write_vectored(cx, &all))?;
+            let waiting = [IoSlice::new(&self.unsent)];
+            let all = if data.is_empty() { &waiting[..] } else { &[&waiting[..], data].concat() };
+            let written = ready!(Pin::new(&mut *stream).poll_write_vectored(cx, all))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }

@@ -157,7 +157,7 @@ impl Share {
     }
 
     /// Runs one call in the turns of this share.
-    fn run<F: Future + Unpin>(self, work: F) -> impl Future<Output = F::Output> {
+    pub(crate) fn run<F: Future + Unpin>(self, work: F) -> impl Future<Output = F::Output> {
         Self::run_task(Task { share: self, number: None, is_connection: false }, work)
     }
 
@@ -269,13 +269,6 @@ impl Drop for Task {
         state.waiting.retain(|(number, _)| *number != own);
         self.share.end_wait(&state);
         self.share.release_next(&mut state);
-    }
-}
-
-/// hyper starts a task for each stream of HTTP/2.
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Share {
-    fn execute(&self, stream: F) {
-        tokio::spawn(self.clone().run(Box::pin(stream)));
     }
 }
 
