@@ -33,6 +33,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
+use super::bandwidth_pings::{BANDWIDTH_PONG, BandwidthPings};
 use super::client_memory::{Account, Held};
 use super::frames::{CONTROL_BYTES_MAX, Control, Frames, PROBE_PING};
 use super::outbox::Outbox;
@@ -70,6 +71,7 @@ struct State<S> {
     /// The bytes of the next response that [`Sender::poll_probe`] has sent already.
     sent_ahead: usize,
     outbox: Outbox,
+    bandwidth_pings: BandwidthPings,
     /// Whether writes wait in the outbox for the [`Sender`].
     collects: bool,
     /// h2 has not read all that it can. So it writes only to make room for an answer, without which it does not read on.
@@ -101,6 +103,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientStream<S> {
             writes: 0,
             sent_ahead: 0,
             outbox: Outbox::default(),
+            bandwidth_pings: BandwidthPings::default(),
             collects: false,
             is_reading: true,
             is_paused: false,
@@ -300,13 +303,18 @@ impl<S: AsyncWrite + Unpin> State<S> {
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
-    /// Writes bytes of h2, except for its updates of the connection's window.
+    /// Writes bytes of h2, except for its updates of the connection's window, and for the pongs that may wait.
     fn write_frames(
         &mut self,
         cx: &mut Context<'_>,
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let first = data.first().map_or(&[][..], |first| &**first);
+        let is_pong = self.window.is_between_frames() && first.starts_with(BANDWIDTH_PONG);
+        // h2 repeats a write that the socket has refused, and its pong must not count twice.
+        if is_pong && !self.is_write_blocked && self.bandwidth_pings.withhold(Instant::now()) {
+            return Poll::Ready(Ok(BANDWIDTH_PONG.len()));
+        }
         let prefix;
         let data = match self.window.screen(first) {
             Outgoing::Withheld(len) => return Poll::Ready(Ok(len)),
@@ -328,16 +336,20 @@ impl<S: AsyncWrite + Unpin> State<S> {
         }
         if let Poll::Ready(Ok(len)) = written {
             self.window.sent(data, len);
+            self.bandwidth_pings.note_sent(len);
         }
         written
     }
 
     /// Writes the member's own frames. Call this only between two frames of h2.
-    fn write_own_frames(&mut self, cx: &Context<'_>) {
+    fn write_own_frames(&mut self, cx: &mut Context<'_>) {
         if self.outbox.is_full() {
             return;
         }
         let mut frames = std::mem::take(&mut self.frames.owed_replies);
+        if self.bandwidth_pings.release(!self.outbox.is_empty(), cx) {
+            frames.extend_from_slice(BANDWIDTH_PONG);
+        }
         // Updates would pile up before a full socket. The next successful write wakes the task.
         if self.window.is_low() && !self.is_write_blocked {
             let request_bytes = self.held.account().backpressure().poll_request_bytes(cx);
@@ -526,6 +538,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
     use super::*;
+    use crate::member::net::bandwidth_pings::tests::after_pong;
     use crate::member::net::outbox::PONG_HEAD;
 
     /// h2 sends each value in Huffman code.
@@ -625,6 +638,29 @@ mod tests {
         server.write_all(&pong).await.unwrap();
         server.sender().serve(async {}).await.unwrap();
         assert!(has_bytes(&mut client));
+    }
+
+    #[tokio::test]
+    async fn withheld_pong_follows_the_next_large_frame() {
+        let (mut client, mut server, _sender) = http2(100_000).await;
+        // No pause ends during this test.
+        server.0.lock().bandwidth_pings = after_pong(Instant::now() + Duration::from_secs(3600), 0);
+        // The payload of this DATA frame looks like a pong.
+        let small_head = &b"\0\0\x11\0\0\0\0\0\x01"[..];
+        let large_head = &b"\0\x40\0\0\0\0\0\0\x01"[..];
+        let large = &[7; 0x4000][..];
+        for frame in [[small_head, BANDWIDTH_PONG], [BANDWIDTH_PONG, b""], [large_head, large]] {
+            for part in frame {
+                server.write_all(part).await.unwrap();
+            }
+            server.flush().await.unwrap();
+        }
+        server.shutdown().await.unwrap();
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert!(
+            received == [small_head, BANDWIDTH_PONG, large_head, large, BANDWIDTH_PONG].concat()
+        );
     }
 
     #[tokio::test]

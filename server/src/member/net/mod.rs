@@ -9,12 +9,14 @@
 //! - `intake` adds the memory of hyper, which `meter` estimates. `socket_memory` adds the kernel's buffers.
 //! - `client_stream` slows a client by the rule of `backpressure`, mostly through the `window` of HTTP/2.
 //! - `owed_events` lets watch events go before new writes. `presence` finds out whether a client still waits.
-//! - `frames` and `authority` repair what h2 would refuse. `outbox` merges small writes.
+//! - `frames` and `authority` repair what h2 would refuse. `outbox` merges small writes, and `bandwidth_pings`
+//!   makes the pings of gRPC for Go rarer.
 //! - `seldom` keeps the timers of a connection off the path of each message, and `prefix_first` spares it a copy.
 
 mod acceptor;
 mod authority;
 mod backpressure;
+mod bandwidth_pings;
 mod budget;
 mod call_memory;
 mod client_memory;

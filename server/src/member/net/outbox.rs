@@ -2,8 +2,8 @@
 //!
 //! h2 writes each DATA frame of 256 bytes or more on its own. Such a write costs more than the rest of a get.
 //!
-//! The reply to a ping waits for the next bytes, at most [`PONG_DELAY`]. gRPC for Go sends a ping with almost every
-//! request, to measure the bandwidth. If no bytes followed the last reply in time, the next reply leaves at once, because
+//! The reply to a ping waits for the next bytes, at most [`PONG_DELAY`]. Clients that measure the bandwidth often
+//! send a ping together with a request. If no bytes followed the last reply in time, the next reply leaves at once, because
 //! its timer would only wake the thread again.
 
 use std::io::{self, IoSlice};
@@ -75,6 +75,10 @@ impl Outbox {
         }
         data.iter().for_each(|part| self.append(part));
         Some(len)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.unsent.is_empty()
     }
 
     /// Returns whether even the higher limit is reached.

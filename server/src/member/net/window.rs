@@ -134,6 +134,11 @@ impl Window {
         Outgoing::All
     }
 
+    /// Returns whether h2's next byte begins a frame.
+    pub(super) fn is_between_frames(&self) -> bool {
+        self.outgoing.head_len == 0 && self.outgoing.skipped_bytes == 0
+    }
+
     /// Notes that the first `len` bytes of `data` are on their way to the client.
     pub(super) fn sent(&mut self, data: &[IoSlice<'_>], mut len: usize) {
         for part in data {
