@@ -130,11 +130,14 @@ impl Api {
         account: Account,
     ) -> Response<ReplyBody> {
         let client = ClientKind::of(request.headers());
+        let has_late_headers = wire::is_renewal_by_go(&request);
         let content_type = wire::content_type_with_codec(request.headers());
         let mut reply = self.call_from(request.map(Source::Network), account, client).await;
+        // Without the boxes, each call would carry the memory of these futures.
         if client == ClientKind::Unknown {
-            // Without the box, each call would carry the memory of this future.
             reply = Box::pin(wire::in_etcd_frames(reply)).await;
+        } else if has_late_headers {
+            reply = Box::pin(wire::with_first_frame(reply)).await;
         }
         if let Some(content_type) = content_type {
             reply.headers_mut().insert(CONTENT_TYPE, content_type);

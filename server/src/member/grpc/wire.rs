@@ -12,17 +12,16 @@
 //! The status is the same for all clients. The frames depend on the [`ClientKind`]. `tests/tests/etcd/wire` compares all
 //! of this with a real etcd, and lists the remaining differences.
 
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use http::header::{CONTENT_TYPE, USER_AGENT};
-use http::{HeaderMap, HeaderValue, Response};
+use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::{Body, Frame};
-use http_body_util::StreamBody;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::PollSemaphore;
 use tonic::Status;
@@ -40,10 +39,11 @@ const QUEUED_FRAME_BYTES: usize = 384;
 /// The most frames of a stream that wait in h2, beside the last frame of each piece. h2 only limits their payload. A slow
 /// client with tiny events would therefore take over half a megabyte for each stream, and the budget would close it.
 const QUEUED_FRAMES_MAX: usize = 64;
+const GO_LIBRARY: &str = "grpc-go/";
 /// The names with which gRPC libraries begin a word of `user-agent`. The libraries for Python, C++, Ruby and PHP are built on
 /// `grpc-c`. Our own tools and the operator use tonic.
 const LIBRARIES: [&str; 6] =
-    ["grpc-go/", "tonic/", "grpc-java-", "grpc-c/", "grpc-node-js/", "grpc-dotnet/"];
+    [GO_LIBRARY, "tonic/", "grpc-java-", "grpc-c/", "grpc-node-js/", "grpc-dotnet/"];
 
 /// How much a client may assume about the frames of a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub(super) enum ClientKind {
     /// Shared frames cost less CPU time for each event. They also protect tonic: h2 takes many small unread frames for an
     /// attack, so with a frame for each message, one burst would end the connection of an application that pauses. The
     /// headers of a stream leave at once, because a tonic application cannot continue without them, for example to send its
-    /// first request.
+    /// first request. [`is_renewal_by_go`] is the exception.
     Library,
     /// Any other client gets etcd's frames. eetcd sends no `user-agent`, so the exceptions cannot be listed instead.
     Unknown,
@@ -61,15 +61,29 @@ pub(super) enum ClientKind {
 
 impl ClientKind {
     pub(super) fn of(request: &HeaderMap) -> Self {
-        let agent = request.get(USER_AGENT).map_or(&b""[..], HeaderValue::as_bytes);
         let is_library =
             |word: &[u8]| LIBRARIES.iter().any(|name| word.starts_with(name.as_bytes()));
-        // An application's own name comes before that of its library.
-        match agent.rsplit(|byte| *byte == b' ').any(is_library) {
+        match agent_words(request).any(is_library) {
             true => Self::Library,
             false => Self::Unknown,
         }
     }
+}
+
+/// Returns whether a request opens a stream of renewals with gRPC for Go, whose headers wait for the first reply as in etcd.
+///
+/// That library never waits for the headers before it sends, and etcd's client opens such a stream for each single renewal.
+/// Early headers would cost each of those renewals a second write.
+pub(super) fn is_renewal_by_go<B>(request: &Request<B>) -> bool {
+    let is_go = |word: &[u8]| word.starts_with(GO_LIBRARY.as_bytes());
+    request.uri().path() == "/etcdserverpb.Lease/LeaseKeepAlive"
+        && agent_words(request.headers()).any(is_go)
+}
+
+/// Returns the words of `user-agent`, the last one first. An application's own name comes before that of its library.
+fn agent_words(request: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+    let agent = request.get(USER_AGENT).map_or(&b""[..], HeaderValue::as_bytes);
+    agent.rsplit(|byte| *byte == b' ')
 }
 
 /// Returns the content type of a request if it names a codec, as in `application/grpc+proto`. etcd's reply repeats it.
@@ -150,6 +164,17 @@ pub(super) fn first_message(source: Source) -> Source {
     Source::Translated(tonic::body::Body::new(StreamBody::new(frames)))
 }
 
+/// Returns `reply` with the same frames, once the first of them is ready.
+pub(super) async fn with_first_frame(reply: Response<ReplyBody>) -> Response<ReplyBody> {
+    if reply.body().is_end_stream() {
+        return reply;
+    }
+    let (head, mut body) = reply.into_parts();
+    let first = body.frame().await;
+    let frames = StreamBody::new(stream::iter(first).chain(BodyStream::new(body)));
+    Response::from_parts(head, ReplyBody::unrecorded(tonic::body::Body::new(frames)))
+}
+
 /// Returns `reply` once its first message is ready, with a body in which each message begins a frame.
 ///
 /// If the call ends without a message, the status goes into the headers, and the reply has no body.
@@ -159,7 +184,7 @@ pub(super) async fn in_etcd_frames(reply: Response<ReplyBody>) -> Response<Reply
     let Some(account) = body.memory().filter(|_| is_open).map(|memory| memory.account()) else {
         return Response::from_parts(head, body);
     };
-    let first = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await;
+    let first = body.frame().await;
     let body = match first.map(|frame| frame.map(Frame::into_data)) {
         Some(Ok(Ok(unsent))) => tonic::body::Body::new(MessageFrames::new(unsent, body, account)),
         Some(Ok(Err(trailers))) => {
@@ -244,8 +269,8 @@ impl Body for MessageFrames {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::StreamExt as _;
-    use http_body_util::{BodyDataStream, BodyExt as _};
+    use futures_util::FutureExt as _;
+    use http_body_util::BodyDataStream;
     use tonic::Code;
 
     use super::*;
@@ -350,6 +375,30 @@ mod tests {
                 assert_eq!(received, message, "pieces of {piece_len}");
             }
         }
+    }
+
+    #[test]
+    fn only_renewals_of_go_get_late_headers() {
+        for (path, agent, expected) in [
+            ("/etcdserverpb.Lease/LeaseKeepAlive", "shop/1 grpc-go/1.83.2", true),
+            ("/etcdserverpb.Lease/LeaseKeepAlive", "tonic/0.14.11", false),
+            ("/etcdserverpb.Watch/Watch", "grpc-go/1.83.2", false),
+        ] {
+            let request = Request::post(path).header(USER_AGENT, agent).body(()).unwrap();
+            assert_eq!(is_renewal_by_go(&request), expected, "{path} {agent}");
+        }
+    }
+
+    #[tokio::test]
+    async fn late_headers_wait_for_one_frame_and_lose_none() {
+        let reply = |bytes| Response::new(ReplyBody::unrecorded(in_pieces(bytes, 2)));
+        assert!(with_first_frame(reply(&b""[..])).now_or_never().is_none());
+        let body = with_first_frame(reply(&b"abcdef"[..])).await.into_body();
+        let pieces: Vec<Bytes> =
+            BodyDataStream::new(body).take(3).map(Result::unwrap).collect().await;
+        assert_eq!(pieces, ["ab", "cd", "ef"]);
+        let refusal = with_first_frame(ReplyBody::refusal(Status::not_found(""))).await;
+        assert!(refusal.body().is_end_stream(), "the status in the headers must end the stream");
     }
 
     #[test]
