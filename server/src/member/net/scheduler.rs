@@ -3,7 +3,7 @@
 //! tokio runs tasks in the order in which they wake. A connection with 500 calls would get 500 turns for each turn of a
 //! quiet connection, and each of its turns may be long. So all tasks of a connection draw on one [`Share`]:
 //!
-//! 1. Each poll of a task costs the time that it took.
+//! 1. Each poll of a task costs the CPU time that it took.
 //! 2. A connection without credit lets its tasks wait, in the order in which they woke.
 //! 3. A connection that has spent some credit queues for a refill. A quiet connection gets it before it needs it.
 //! 4. The thread makes one refill at a time, in the order of a [`FairQueue`]. Between two refills it polls its sockets,
@@ -14,7 +14,7 @@
 //!
 //! Sharing has its own cost, and gains nothing while the thread keeps up. So the first polls after an idle moment are free.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::{Arc, Weak};
@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
 
 use super::Account;
 use crate::member::fair::{Client, FairQueue, Ticket};
@@ -33,8 +34,10 @@ const REFILL_NS: i64 = 250_000;
 const CREDIT_NS: i64 = 1_000_000;
 /// Each stream in the reserve has a share, which begins with the credit for one renewal.
 const RESERVE_CREDIT_NS: i64 = 100_000;
-/// The most that one poll costs. The clock also counts the time in which the kernel ran another thread.
+/// The most that one poll costs.
 const POLL_COST_MAX: Duration = Duration::from_millis(2);
+/// The time of the polls between two readings of the thread's CPU time, each of which is a system call.
+const READING_INTERVAL: Duration = Duration::from_micros(250);
 /// The time that all connections together may spend for free after [`note_idle`].
 const FREE_TIME: Duration = Duration::from_millis(1);
 /// The user of all tasks that have called [`use_reserve`].
@@ -46,6 +49,42 @@ thread_local! {
     static WANTS_RESERVE: Cell<bool> = const { Cell::new(false) };
     /// The rest of [`FREE_TIME`].
     static FREE: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    static CPU_CLOCK: RefCell<CpuClock> = RefCell::default();
+}
+
+/// Estimates the CPU time of the polls of one thread.
+///
+/// On a busy machine, the kernel interrupts some polls to run other threads for milliseconds. If the connection of such a
+/// poll paid for that time, its calls would wait for several refills, and each refill follows one of every other busy
+/// connection. So a few random calls would take many times longer than the rest.
+#[derive(Default)]
+struct CpuClock {
+    last_reading: Duration,
+    /// The duration of the polls since then.
+    polled: Duration,
+}
+
+impl CpuClock {
+    /// Returns the cost of a poll that has just taken `elapsed`. `read` returns the CPU time of the thread.
+    fn cost_of(&mut self, elapsed: Duration, read: impl FnOnce() -> Duration) -> Duration {
+        if self.polled + elapsed < READING_INTERVAL {
+            self.polled += elapsed;
+            return elapsed;
+        }
+        let last = std::mem::replace(self, Self { last_reading: read(), polled: Duration::ZERO });
+        if self.last_reading == last.last_reading {
+            // A sandbox may advance the CPU time only in steps of milliseconds. A long poll must not be cheap there.
+            return elapsed;
+        }
+        // This includes the work between the polls, so it is an upper bound.
+        let used = self.last_reading.saturating_sub(last.last_reading + last.polled);
+        // A poll that has blocked the thread is not free.
+        elapsed.min(used.max(READING_INTERVAL))
+    }
+}
+
+fn thread_cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
 /// Notes that this thread has no task to run. During a flood that never happens, because the refills are a task.
@@ -168,7 +207,9 @@ impl Share {
             WANTS_RESERVE.set(false);
             let began = Instant::now();
             let polled = work.poll_unpin(cx);
-            task.share.charge(began.elapsed());
+            let elapsed = began.elapsed();
+            task.share
+                .charge(CPU_CLOCK.with_borrow_mut(|clock| clock.cost_of(elapsed, thread_cpu_time)));
             if WANTS_RESERVE.get() && !task.is_connection && !task.share.0.is_reserve {
                 task.share = Self::of(&task.share.0.account, true);
             }
@@ -298,8 +339,9 @@ mod tests {
             for _ in 0..count {
                 let order = Arc::clone(&self.order);
                 self.running.spawn(share.clone().run(Box::pin(async move {
-                    let began = Instant::now();
-                    while began.elapsed() < POLL_COST_MAX {}
+                    // The margin covers earlier polls, which may have used less CPU time than they took.
+                    let end = thread_cpu_time() + POLL_COST_MAX + READING_INTERVAL;
+                    while thread_cpu_time() < end {}
                     order.lock().push(name);
                 })));
             }
@@ -312,6 +354,21 @@ mod tests {
             let last = order.iter().rposition(|own| *own == name).unwrap();
             order[..last].iter().filter(|own| **own != name).count()
         }
+    }
+
+    #[test]
+    fn poll_does_not_pay_for_the_time_of_other_threads() {
+        let us = Duration::from_micros;
+        let mut clock = CpuClock::default();
+        assert_eq!(clock.cost_of(us(200), || unreachable!("a short poll reads no clock")), us(200));
+        assert_eq!(clock.cost_of(us(3000), || us(600)), us(400), "the kernel has interrupted it");
+        assert_eq!(
+            clock.cost_of(us(1500), || us(9000)),
+            us(1500),
+            "other tasks have run before it"
+        );
+        assert_eq!(clock.cost_of(us(1500), || us(9000)), us(1500), "the clock is coarse");
+        assert_eq!(clock.cost_of(us(1500), || us(9001)), READING_INTERVAL, "it has blocked");
     }
 
     #[tokio::test]
