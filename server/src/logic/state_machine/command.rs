@@ -347,6 +347,9 @@ mod tests {
     fn request_id_is_added_to_encoded_command() {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         let command = encode(&pb::InternalRaftRequest { put: Some(put), ..Default::default() });
+        let header = Some(pb::RequestHeader { id: 77, ..Default::default() });
+        let only_header = encode(&pb::InternalRaftRequest { header, ..Default::default() });
+        assert_eq!(with_id(Bytes::new(), 77), only_header);
         let request = Request::decode(with_id(command.clone(), 77)).unwrap();
         assert_eq!(request.id, 77);
         assert!(matches!(request.command, Command::Put(put) if put.key == "k"));

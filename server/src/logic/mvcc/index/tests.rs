@@ -56,6 +56,10 @@ proptest! {
         for ((kind, keys), main) in steps.into_iter().zip(2..) {
             for (key, sub) in keys.into_iter().zip(0..) {
                 let revision = Revision::new(main, sub);
+                // A write finds the path of its own key, that of another key, or none.
+                if let Some(sought) = [&key, &bounds[0].0].get(sub as usize % 3).copied() {
+                    prop_assert_eq!(index.seek_latest(sought).is_some(), live.contains(sought));
+                }
                 if kind < 5 {
                     index.put(&key, Version { revision, ..version(main, main, 1) });
                     live.insert(key);
@@ -67,6 +71,7 @@ proptest! {
                 let mut from = None;
                 loop {
                     from = index.compact(from.as_deref(), keys_max, main + 1, &mut Vec::new());
+                    prop_assert_eq!(index.seek_latest(&bounds[0].0), index.latest(&bounds[0].0));
                     if from.is_none() {
                         break;
                     }

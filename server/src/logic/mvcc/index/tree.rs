@@ -25,6 +25,9 @@ use super::inner::{Child, Inner, Inserted};
 use super::leaf::{Leaf, Retain};
 use super::search::shared_len;
 
+/// The capacity that the copy of the sought key keeps after a longer key.
+const KEPT_KEY_BYTES_MAX: usize = 4096;
+
 pub(super) const PATH_IS_WHOLE: &str = "a path has a position for each inner node";
 
 #[derive(Debug)]
@@ -105,7 +108,12 @@ impl Tree {
 
     /// Does the same as [`Tree::get`], and spares the next `seek` or [`Tree::push`] of this key its search.
     pub(super) fn seek(&mut self, key: &[u8]) -> Option<&Entry> {
-        let at = self.find_path(key).ok()?;
+        if self.sought(key).is_none() {
+            self.path.in_leaf = Some(self.find_path(key));
+            key.clone_into(&mut self.sought_key);
+            self.sought_key.shrink_to(KEPT_KEY_BYTES_MAX);
+        }
+        let at = self.path.in_leaf.expect("the path leads to this key").ok()?;
         let mut children = self.path.children.iter();
         let mut node = &self.root;
         loop {
@@ -118,19 +126,18 @@ impl Tree {
         }
     }
 
-    /// Makes `self.path` lead to `key`, unless it does so already.
+    /// Returns the position of `key` in its leaf, if `self.path` still leads there.
+    fn sought(&self, key: &[u8]) -> Option<Found> {
+        self.path.in_leaf.filter(|_| self.sought_key == key)
+    }
+
+    /// Records the children that lead to `key`. The caller must then set or reset `self.path.in_leaf`.
     fn find_path(&mut self, key: &[u8]) -> Found {
-        if let Some(found) = self.path.in_leaf
-            && self.sought_key == key
-        {
-            return found;
-        }
-        key.clone_into(&mut self.sought_key);
         self.path.children.clear();
         let mut node = &self.root;
         loop {
             match node {
-                Node::Leaf(leaf) => return *self.path.in_leaf.insert(leaf.find(key)),
+                Node::Leaf(leaf) => return leaf.find(key),
                 Node::Inner(inner) => {
                     let at = inner.position_of(key);
                     self.path.children.push(at);
@@ -173,7 +180,7 @@ impl Tree {
         row: RowMeta,
         target: Target,
     ) -> Result<u64, PushError> {
-        let found = self.find_path(key);
+        let found = self.sought(key).unwrap_or_else(|| self.find_path(key));
         self.path.in_leaf = None;
         let inserted = self.root.push(&self.path.children, found, key, row, target)?;
         let hidden_bytes = inserted.hidden_bytes;

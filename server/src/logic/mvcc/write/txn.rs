@@ -81,12 +81,15 @@ impl KeySpace {
     }
 
     fn holds(&mut self, compare: &Compare, rows: &dyn Rows) -> Result<bool, RowsError> {
-        // Compares precede all writes of their transaction, so the latest version is the one at the current revision.
+        let now = Revision::end_of(self.current);
+        // A start restores no row above the current revision, and compares precede all writes of their transaction. So the
+        // latest version of a key is its version at `now`.
         let reads_values = matches!(compare.target, CompareTarget::Value(_));
         if compare.keys.end == RangeEnd::Single && !reads_values {
-            return Ok(compare.holds_for(self.index.seek_latest(&compare.keys.start).as_ref()));
+            let latest = self.index.seek_latest(&compare.keys.start);
+            debug_assert_eq!(latest, self.index.at(&compare.keys.start, now));
+            return Ok(compare.holds_for(latest.as_ref()));
         }
-        let now = Revision::end_of(self.current);
         let mut evaluation = Evaluation::default();
         loop {
             evaluation.examine(compare, self, now)?;
