@@ -201,6 +201,7 @@ mod tests {
         let [(_, page), (_, readme), (_, picture)] = plan.pages(&results, "new origin").unwrap();
         assert!(page.contains("\nnew origin\n"));
         assert!(page.contains("| time of a backup | 1.0 s | 4.0 s | 0.25 |"));
+        assert!(page.contains("| lease renewals | 1.0 a second | 4.0 a second | **0.25** |"));
         assert!(readme.contains("| time of a backup | 1 | 1.0 s | 4.0 s | 0.25 |"));
         assert_eq!(picture.matches(">0.25<").count(), plan.headlines.len());
     }

@@ -11,6 +11,19 @@ runs:
   put: { groups: [Put], members: 3, pairs_max: 2 }
   latency: { groups: [PutLatency], members: 3 }
   get: { groups: [Get], members: 3, pairs_max: 2 }
+  rate-leader-put: { groups: [BenchLeaderPut], members: 3, is_installed: true, pairs_max: 2 }
+  rate-put: { groups: [BenchPut], members: 3, is_installed: true, pairs_max: 2 }
+  rate-range: { groups: [BenchRange], members: 3, is_installed: true, pairs_max: 2 }
+  rate-serializable: { groups: [BenchSerializable], members: 3, is_installed: true, pairs_max: 2 }
+  rate-stm: { groups: [BenchStm], members: 3, is_installed: true, pairs_max: 2 }
+  rate-keep-alive: { groups: [BenchKeepAlive], members: 3, is_installed: true, pairs_max: 2 }
+  rate-lone-put: { groups: [BenchLonePut], members: 3, is_installed: true, pairs_max: 2 }
+  rate-lone-range: { groups: [BenchLoneRange], members: 3, is_installed: true, pairs_max: 2 }
+  rate-range-stream: { groups: [BenchRangeStream], members: 3, is_installed: true, pairs_max: 2 }
+  rate-gateway-put: { groups: [GatewayPut], members: 3, is_installed: true, pairs_max: 2 }
+  rate-gateway-range: { groups: [GatewayRange], members: 3, is_installed: true, pairs_max: 2 }
+  rate-watch: { groups: [BenchWatch], members: 3, is_installed: true, pairs_max: 2 }
+  rate-node-leases: { groups: [NodeLeases], members: 3, is_installed: true, pairs_max: 2 }
   greedy: { groups: [Greedy], members: 3, pairs_max: 2 }
   fan-out: { groups: [FanOut], members: 1, pairs_max: 2 }
   million: { groups: [Memory, Recovery, Count], members: 1, pairs_max: 1 }
@@ -57,6 +70,53 @@ tables:
     ratios:
       - &pause ["pause after the leader is killed, mean of 10 kills", failover, killed_gap, s]
       - [longest pause in 20 stops of the leader by SIGTERM, failover, stopped_gap, s]
+  - heading: Rates of small requests
+    ratios:
+      - ["puts to the leader", rate-leader-put, rate, a second]
+      - ["puts to all members", rate-put, rate, a second]
+      - ["linearizable gets", rate-range, rate, a second]
+      - ["serializable gets", rate-serializable, rate, a second]
+      - ["transactions of `stm`", rate-stm, rate, a second]
+      - ["lease renewals", rate-keep-alive, rate, a second]
+      - ["puts of one client", rate-lone-put, rate, a second]
+      - ["linearizable gets of one client", rate-lone-range, rate, a second]
+      - ["streamed ranges of 1,000 keys", rate-range-stream, rate, a second]
+      - ["puts in JSON", rate-gateway-put, rate, a second]
+      - ["linearizable gets in JSON", rate-gateway-range, rate, a second]
+  - heading: Rates of small requests
+    ratios:
+      - ["CPU: puts to the leader", rate-leader-put, request_cpu, µs]
+      - ["CPU: puts to all members", rate-put, request_cpu, µs]
+      - ["CPU: linearizable gets", rate-range, request_cpu, µs]
+      - ["CPU: serializable gets", rate-serializable, request_cpu, µs]
+      - ["CPU: transactions of `stm`", rate-stm, request_cpu, µs]
+      - ["CPU: lease renewals", rate-keep-alive, request_cpu, µs]
+      - ["CPU: puts of one client", rate-lone-put, request_cpu, µs]
+      - ["CPU: linearizable gets of one client", rate-lone-range, request_cpu, µs]
+      - ["CPU: streamed ranges of 1,000 keys", rate-range-stream, request_cpu, µs]
+      - ["CPU: puts in JSON", rate-gateway-put, request_cpu, µs]
+      - ["CPU: linearizable gets in JSON", rate-gateway-range, request_cpu, µs]
+  - heading: Rates of small requests
+    ratios:
+      - ["p99: puts to the leader", rate-leader-put, request_p99, ms]
+      - ["p99: puts to all members", rate-put, request_p99, ms]
+      - ["p99: linearizable gets", rate-range, request_p99, ms]
+      - ["p99: serializable gets", rate-serializable, request_p99, ms]
+      - ["p99: transactions of `stm`", rate-stm, request_p99, ms]
+      - ["p99: lease renewals", rate-keep-alive, request_p99, ms]
+      - ["p99: puts of one client", rate-lone-put, request_p99, ms]
+      - ["p99: linearizable gets of one client", rate-lone-range, request_p99, ms]
+      - ["p99: streamed ranges of 1,000 keys", rate-range-stream, request_p99, ms]
+      - ["p99: puts in JSON", rate-gateway-put, request_p99, ms]
+      - ["p99: linearizable gets in JSON", rate-gateway-range, request_p99, ms]
+  - heading: Rates of small requests
+    ratios:
+      - [CPU per put with its 100 events, rate-watch, request_cpu, µs]
+      - [p99 from a put's response to its event, rate-watch, request_p99, ms]
+      - [updates of Leases, rate-node-leases, rate, a second]
+      - [CPU per update of a Lease, rate-node-leases, request_cpu, µs]
+      - [p99 of such an update, rate-node-leases, request_p99, ms]
+      - [p99 of their watcher's lag, rate-node-leases, node_watcher_p99, ms]
   - heading: Three members
     ratios:
       - ["CPU of 10,000 puts", put, put_cpu, s]

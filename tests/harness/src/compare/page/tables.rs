@@ -10,6 +10,8 @@ use crate::compare::statistics::Spread;
 
 /// Each unit has a thousand of the one before.
 const TIME_UNITS: [&str; 3] = ["µs", "ms", "s"];
+/// The only unit of which more is better.
+const RATE_UNIT: &str = "a second";
 
 /// The samples of each run.
 pub(super) type Results = BTreeMap<String, Samples>;
@@ -100,12 +102,13 @@ fn ratio_cells(row: &RatioRow, results: &Results) -> anyhow::Result<[String; 6]>
         let null = Spread::of_ratios(&values(&samples.null)?).filter(|_| !is_single);
         let is_like_null = null.is_some_and(|null| (null.low..=null.high).contains(&ratio.median));
         let remark = if ratio.contains_one() || is_like_null { ", within the noise" } else { "" };
+        let etcd_wins = if unit == RATE_UNIT { ratio.median < 1.0 } else { ratio.median > 1.0 };
         let (ours, etcd): (Vec<f64>, Vec<f64>) = pairs.into_iter().unzip();
         Some([
             format!("{label}{remark}"),
             quantity(Spread::of(&ours)?.median, unit),
             quantity(Spread::of(&etcd)?.median, unit),
-            bold_if(ratio.median > 1.0, ratio_text(ratio.median)),
+            bold_if(etcd_wins, ratio_text(ratio.median)),
             if is_single { "one pair".to_owned() } else { range(ratio) },
             null.map(range).unwrap_or_default(),
         ])
