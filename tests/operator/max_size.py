@@ -307,7 +307,7 @@ class MaxSizeScenarios:
         kubectl("delete", "qb", bootstrap["fromBackup"]["backupRef"]["name"])
 
     def grown_return(self: Any) -> None:
-        """A lost cluster has outgrown its manifest. Its return by `fromNewest` waits until the spec allows larger PVCs."""
+        """A lost cluster has outgrown its manifest. Its return by `fromNewest` waits for a quota that fits, and gets a larger PVC."""
         check(self.s3, "this scenario needs --s3")
         name = "regrown"
         target = self.target(name)
@@ -321,16 +321,18 @@ class MaxSizeScenarios:
 
         def names_the_field() -> bool:
             message = conditions(name).get("Ready", {}).get("message", "")
-            check("storage.maxSize" in message, describe(name))
+            check("config.quotaBytes" in message, describe(name))
             return True
 
-        # 110Mi have a quota of 22Mi.
-        apply(cluster(name, 1, bootstrap=bootstrap, storage={"size": "100Mi", "maxSize": "110Mi"}))
+        small = {"size": "100Mi", "maxSize": "1Gi"}
+        apply(cluster(name, 1, bootstrap=bootstrap, storage=small, config={"quotaBytes": "20Mi"}))
         try:
             until(180, "the restore waits, and names the field to raise", names_the_field)
             check(f"{name}-0" not in pods(name), f"a member has started although the data does not fit: {describe(name)}")
-            patch(name, {"storage": {"maxSize": "1Gi"}})
+            patch(name, {"config": {"quotaBytes": None}})
             ready(name, 180)
+            size_min = min(size_bytes(claim["status"]["capacity"]["storage"]) for claim in pvcs(name))
+            check(size_min >= 5 * 25 * MIB, f"the PVC is too small for a quota that holds the data: {describe(name)}")
             writer.host = ""
             writer.fill(writer.sizes()[0] + MIB)
             writer.check_keys()
