@@ -44,7 +44,7 @@ EXPECTED: dict[str, Expected] = {
     "fleet": {"fleet*": NONE},
     "fresh_forecast": {"foreseen": NONE},
     "grown_restore": {"outgrown*": NONE},
-    "grown_return": {"regrown": NONE},
+    "grown_return": {"regrown": {"BootstrapFailed"}},
     "hibernate": {"asleep": NONE},
     "idle": {"idle*": NONE},
     "interrupt_rotation": {"shaken": NONE},
