@@ -359,8 +359,8 @@ impl EarlyCompactor {
         }
         if before.live_bytes.saturating_sub(after.live_bytes) >= limits.mass_deletion_bytes() {
             self.demand.large_write_term = None;
-            // The puts that have filled the store with these keys would otherwise match their tombstones, and start a
-            // compaction although nobody writes. `demand.term` stays, or repeated mass deletions would end every search.
+            // Earlier puts have filled the store with the deleted keys. If the tombstones matched those puts, the leader
+            // would compact although nobody writes. Keep `demand.term`, or repeated mass deletions would end every search.
             self.churn = Churn::default();
         } else if !limits.is_small(added_bytes) {
             self.demand.large_write_term = Some(command.term);
