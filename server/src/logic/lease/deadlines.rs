@@ -213,6 +213,11 @@ impl Deadlines {
         }
     }
 
+    /// Returns whether a requested checkpoint of 0 has not been applied yet.
+    pub fn is_clearing(&self, id: i64) -> bool {
+        self.deadlines.get(&id).is_some_and(|deadline| deadline.clears_under_way > 0)
+    }
+
     /// Notes that a checkpoint of 0 was applied.
     pub fn clear_applied(&mut self, id: i64) -> Cleared {
         let Some(deadline) = self.deadlines.get_mut(&id) else { return Cleared::Expired };

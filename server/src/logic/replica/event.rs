@@ -48,8 +48,10 @@ pub enum Event {
     AwaitCompaction { id: RequestId, revision: i64 },
     /// Asks for the whole state of one moment: keys and records.
     Capture { id: RequestId },
-    /// Renews a lease.
+    /// Renews a lease. The reply may wait for an entry, and does not confirm that this member still leads.
     Renew { id: RequestId, lease: i64 },
+    /// Renews those of `leases` that need no entry for it. The reply then waits as that of [`Event::ReadIndex`] does.
+    RenewBatch { id: RequestId, leases: Vec<i64> },
     /// Asks for the remaining time of a lease.
     TimeToLive {
         id: RequestId,
@@ -96,6 +98,13 @@ pub enum Event {
     Persisted { sync: u64 },
     /// The last [`Effect::Flush`] is durable and visible to readers of the state store.
     Flushed { generation: u64, applied_index: u64 },
+}
+
+impl Event {
+    /// Returns whether this is a request whose reply waits for the next round of linearizable reads.
+    pub(crate) fn awaits_read_round(&self) -> bool {
+        matches!(self, Self::ReadIndex { .. } | Self::RenewBatch { .. })
+    }
 }
 
 /// An output of the replica. The owner thread performs effects in the order in which they were returned.
@@ -155,6 +164,11 @@ pub enum Reply {
     /// The lease has its full time to live again. `ttl_s` is 0 if there is no such lease.
     Renewed {
         ttl_s: i64,
+    },
+    /// The granted time to live of each lease, in the order of the request. `None` promises nothing: that lease
+    /// needs an [`Event::Renew`].
+    RenewedBatch {
+        ttls_s: Vec<Option<i64>>,
     },
     /// `None` if there is no such lease.
     TimeToLive(Option<TimeToLive>),

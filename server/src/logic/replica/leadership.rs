@@ -122,6 +122,11 @@ impl Replica {
         self.is_only_voter() && self.progress.conf_state.learners.is_empty()
     }
 
+    /// See [`RaftState::leads_alone`](super::RaftState::leads_alone).
+    pub(super) fn leads_alone(&self) -> bool {
+        self.is_alone() && self.leading_term().is_some()
+    }
+
     /// Notes a change of term or leader.
     pub(super) fn follow_leader(&mut self, soft_state: SoftState, effects: &mut Vec<Effect>) {
         // A round can begin under a leader that Raft loses before it reports that leader. No later term confirms

@@ -13,6 +13,10 @@
 //! Renew 3    lease 3 has a checkpoint       waits for a checkpoint of 0, then Renewed(ttl)
 //! ```
 //!
+//! Nearly all renewals are of the first kind, so each one is first tried in a *batch*, which waits only for the
+//! confirmation of this leader. A batch leaves the other kinds undecided, because a slow commit for one lease must not
+//! delay the replies for all others.
+//!
 //! A stopping member ends its keep-alive streams at once, but may take 20 s to finish other calls, such as a backup. If it
 //! still leads then, and no peer can forward renewals, live clients have no way to renew. So its lease clock is *paused*:
 //! no lease expires, and no checkpoint records the time that a client could not use. The next leader starts each lease
@@ -133,23 +137,43 @@ impl Leases {
         }
         match self.deadlines.renew(lease) {
             Renewal::NotFound => reply_renewed(id, 0, effects),
-            Renewal::Renewed => {
-                self.renewed += 1;
-                let ttl_s = lessor.get(lease).map_or(0, |lease| lease.ttl_s);
-                reply_renewed(id, ttl_s, effects);
-            }
+            Renewal::Renewed => reply_renewed(id, self.count_renewed(lease, lessor), effects),
             Renewal::Expired => {
                 self.waiting_for_revoke.add(lease, (id, deadline_tick));
             }
             Renewal::NeedsClear => {
-                if self.waiting_for_clear.add(lease, (id, deadline_tick))
-                    && let Some(record) = lessor.get(lease)
-                    && self.to_clear.insert(record.grant())
-                {
-                    self.deadlines.clear_requested(lease);
+                if self.waiting_for_clear.add(lease, (id, deadline_tick)) {
+                    self.request_clear(lease, lessor);
                 }
             }
         }
+    }
+
+    /// Renews a lease and returns its time to live, unless the lease is missing or the reply would wait for an entry.
+    ///
+    /// A lease with a checkpoint still gets its full time on this leader, and the checkpoint is cleared at once.
+    /// Otherwise a client that gives up after each first attempt would never get rid of it.
+    fn renew_without_entry(&mut self, lease: i64, lessor: &Lessor) -> Option<i64> {
+        let renewal = self.deadlines.renew(lease);
+        if renewal == Renewal::NeedsClear && !self.deadlines.is_clearing(lease) {
+            self.request_clear(lease, lessor);
+        }
+        (renewal == Renewal::Renewed).then(|| self.count_renewed(lease, lessor))
+    }
+
+    /// Lets the next batch of proposals clear the checkpoint of a lease.
+    fn request_clear(&mut self, lease: i64, lessor: &Lessor) {
+        if let Some(record) = lessor.get(lease)
+            && self.to_clear.insert(record.grant())
+        {
+            self.deadlines.clear_requested(lease);
+        }
+    }
+
+    /// Counts a renewal, and returns the time to live of its lease.
+    fn count_renewed(&mut self, lease: i64, lessor: &Lessor) -> i64 {
+        self.renewed += 1;
+        lessor.get(lease).map_or(0, |lease| lease.ttl_s)
     }
 
     /// Returns the remaining time of a lease and, if requested, a page of its keys.
@@ -324,6 +348,25 @@ impl Replica {
     pub(super) fn renew(&mut self, id: RequestId, lease: i64, effects: &mut Vec<Effect>) {
         let request = (id, self.deadline_tick());
         self.leases.renew(request, lease, self.machine.lessor(), effects);
+    }
+
+    /// Renews leases now, and replies after the next round of reads, which so begins after the renewals.
+    ///
+    /// After an election, that round confirms the next leader. So the receiver of the reply must check that the term and
+    /// the leader are still the same.
+    pub(super) fn renew_batch(&mut self, id: RequestId, leases: &[i64], effects: &mut Vec<Effect>) {
+        if self.leases.term.is_none() {
+            effects.push(Effect::Reply { id, reply: Reply::Failed(RequestError::NoLeader) });
+            return;
+        }
+        let renew = |lease: &i64| self.leases.renew_without_entry(*lease, self.machine.lessor());
+        let reply = Reply::RenewedBatch { ttls_s: leases.iter().map(renew).collect() };
+        if self.leads_alone() {
+            // No other member can lead, and a round would wait while applying is paused.
+            effects.push(Effect::Reply { id, reply });
+        } else {
+            self.pending.reads.add(id, reply, self.deadline_tick());
+        }
     }
 
     pub(super) fn time_to_live(&self, lease: i64, keys_after: Option<&Bytes>) -> Reply {

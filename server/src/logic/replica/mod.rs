@@ -261,13 +261,16 @@ impl Replica {
             Event::Propose { id, command } => self.propose(id, command, effects),
             Event::ProposeConfChange { id, change } => self.request_member_change(id, &change),
             Event::TransferLeader { id, to } => self.transfer_leader(id, to, effects),
-            Event::ReadIndex { id } => self.pending.reads.add(id, self.deadline_tick()),
+            Event::ReadIndex { id } => {
+                self.pending.reads.add(id, Reply::ReadReady, self.deadline_tick());
+            }
             Event::AwaitCompaction { id, revision } => self.await_compaction(id, revision, effects),
             Event::Capture { id } => {
                 let reply = Reply::Captured(Box::new(self.capture()));
                 effects.push(Effect::Reply { id, reply });
             }
             Event::Renew { id, lease } => self.renew(id, lease, effects),
+            Event::RenewBatch { id, leases } => self.renew_batch(id, &leases, effects),
             Event::TimeToLive { id, lease, keys_after } => {
                 let reply = self.time_to_live(lease, keys_after.as_ref());
                 effects.push(Effect::Reply { id, reply });
@@ -385,7 +388,7 @@ impl Replica {
             proposals_failed: self.pending.proposals.failed,
             leader_changes: self.leadership.changes,
             last_log: if leader_id == 0 { self.consensus.last_entry() } else { (0, 0) },
-            leads_alone: self.is_alone() && self.leading_term().is_some(),
+            leads_alone: self.leads_alone(),
             is_only_voter: self.is_only_voter(),
             awaits_vote: self.added_voters().any(|member| member.id == self.config.member.id),
         };

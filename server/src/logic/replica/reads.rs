@@ -3,7 +3,7 @@
 //! A read waits for two facts. First, a quorum confirms the leader after the read arrived; this excludes a
 //! deposed leader. Second, this replica has applied every entry that was committed by then; this excludes a
 //! lagging state machine. See the raft thesis, section 6.4. Reads that arrive during a round wait for the
-//! next round.
+//! next round. The replies to lease renewals wait here too, because they need the same confirmation.
 //!
 //! ```text
 //! read 1 arrives           round A starts for [1]
@@ -31,6 +31,7 @@ pub(super) struct Reads {
 
 struct Waiting {
     id: RequestId,
+    reply: Reply,
     deadline_tick: u64,
 }
 
@@ -49,8 +50,9 @@ impl Reads {
         Self { member_id, boot_nonce, rounds: 0, waiting, round: None, confirmed }
     }
 
-    pub(super) fn add(&mut self, id: RequestId, deadline_tick: u64) {
-        self.waiting.push(Waiting { id, deadline_tick });
+    /// Holds `reply` back until a round that begins after this call is confirmed, and its index is applied.
+    pub(super) fn add(&mut self, id: RequestId, reply: Reply, deadline_tick: u64) {
+        self.waiting.push(Waiting { id, reply, deadline_tick });
     }
 
     pub(super) fn has_round(&self) -> bool {
@@ -104,7 +106,7 @@ impl Reads {
     pub(super) fn release(&mut self, applied_index: u64, effects: &mut Vec<Effect>) {
         while self.has_releasable(applied_index) {
             for read in self.confirmed.remove(0).1 {
-                effects.push(Effect::Reply { id: read.id, reply: Reply::ReadReady });
+                effects.push(Effect::Reply { id: read.id, reply: read.reply });
             }
         }
     }

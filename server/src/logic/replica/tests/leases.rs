@@ -81,6 +81,31 @@ fn renewal_needs_no_log_entry() {
 }
 
 #[test]
+fn batch_leaves_undecided_what_needs_an_entry() {
+    let (checkpointed, expired, alive, missing) = (LEASE_ID, 8, 9, 10);
+    let mut lone = with_lease(1000);
+    lone.run([grant(4, expired, 60), grant(5, alive, 300)]);
+    lone.sync();
+    lone.run([pass(1000)]);
+    lone.run([pass(299_000)]);
+    lone.commands.clear();
+    let renew_all = |lone: &mut Lone| {
+        let leases = vec![checkpointed, expired, alive, missing];
+        match lone.run([Event::RenewBatch { id: RequestId(6), leases }]).pop() {
+            Some((_, Reply::RenewedBatch { ttls_s })) => ttls_s,
+            reply => panic!("{reply:?}"),
+        }
+    };
+    for _ in 0..2 {
+        assert_eq!(renew_all(&mut lone), [None, None, Some(300), None]);
+        assert_eq!(lone.commands, [internal::checkpoint([(GRANTED, 0)].into_iter())]);
+    }
+    assert_eq!(time_to_live(&mut lone).unwrap().remaining_ms, 1_000_000);
+    lone.sync();
+    assert_eq!(renew_all(&mut lone), [Some(1000), None, Some(300), None]);
+}
+
+#[test]
 fn expired_lease_is_revoked_before_renewals_are_answered() {
     let mut lone = with_lease(60);
     let revision = lone.replica.view.current_revision();

@@ -194,6 +194,37 @@ fn learner(id: u64) -> Member {
 }
 
 #[test]
+fn renewals_wait_for_a_round_that_began_after_them() {
+    let mut cluster = Cluster::healthy(3);
+    let leader = cluster.leader();
+    let lease_grant = Some(pb::LeaseGrantRequest { ttl: 60, id: 7 });
+    let grant = encode(&pb::InternalRaftRequest { lease_grant, ..Default::default() });
+    cluster.handle(leader, Event::Propose { id: RequestId(1), command: with_id(grant, 1) });
+    cluster.settle();
+
+    // The followers get the heartbeats of a read. Their responses arrive after the renewal, and then the link fails.
+    let mut heartbeats = Vec::new();
+    cluster.handle(leader, Event::ReadIndex { id: RequestId(2) });
+    cluster.replicas.get_mut(&leader).unwrap().settle(&mut heartbeats).unwrap();
+    cluster.perform(leader, heartbeats);
+    cluster.handle(leader, Event::RenewBatch { id: RequestId(3), leases: vec![7, 8] });
+    for follower in [1, 2, 3].into_iter().filter(|id| *id != leader) {
+        let mut responses = Vec::new();
+        cluster.replicas.get_mut(&follower).unwrap().settle(&mut responses).unwrap();
+        cluster.perform(follower, responses);
+        cluster.down.insert(follower);
+    }
+    cluster.settle();
+    assert!(matches!(cluster.replies[&2], Reply::ReadReady));
+    assert!(!cluster.replies.contains_key(&3));
+
+    cluster.down.clear();
+    cluster.tick(1);
+    let Reply::RenewedBatch { ttls_s } = &cluster.replies[&3] else { panic!("another reply") };
+    assert_eq!(ttls_s, &[Some(60), None]);
+}
+
+#[test]
 fn added_voter_votes_once_caught_up() {
     let mut cluster = Cluster::healthy(1);
     assert_eq!(cluster.change(ConfChangeKind::Add, member(2)), Ok(2));

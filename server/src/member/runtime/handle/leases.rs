@@ -46,28 +46,20 @@ impl Handle {
     /// # Errors
     /// [`RequestError::NoLeader`] if only the leader can answer; others as for the question itself.
     pub async fn answer(&self, question: Question) -> Result<Answer, RequestError> {
-        let id = self.next_id();
         match question {
             Question::Renew { lease } => {
-                let raft = &self.status().raft;
-                let term = || raft.term.load(Ordering::Relaxed);
-                let first_term = term();
-                let mut ttl_s = self.renew_here(lease).await?;
-                // Confirms that this member still led when it renewed the lease, if it led in the same term. A later
-                // leader gives every lease its full TTL again, but it may have revoked this one.
-                self.linearize().await?;
-                if ttl_s == 0 {
-                    // Another member may have applied the grant before this one. By now this one has, too.
-                    ttl_s = self.renew_here(lease).await?;
-                    self.linearize().await?;
-                }
-                let own_id = self.status().member_id.load(Ordering::Relaxed);
-                if (term(), raft.leader_id.load(Ordering::Relaxed)) != (first_term, own_id) {
-                    return Err(RequestError::LeaderChanged);
-                }
+                let term = self.status().raft.term.load(Ordering::Relaxed);
+                let ttl_s = match self.renew_batch_here(vec![lease]).await?[..] {
+                    [Some(ttl_s)] => ttl_s,
+                    // The lease may only seem to be missing, because another member has applied its grant before this
+                    // one. After the round of the batch, this member has applied that grant too.
+                    _ => Box::pin(self.renew_undecided_here(lease)).await?,
+                };
+                self.check_still_leading(term)?;
                 Ok(Answer::Renewed { ttl_s })
             }
             Question::TimeToLive { lease, keys_after } => {
+                let id = self.next_id();
                 self.linearize().await?;
                 match self.ask_in_time(id, Event::TimeToLive { id, lease, keys_after }).await? {
                     Reply::TimeToLive(found) => Ok(Answer::TimeToLive(found)),
@@ -82,13 +74,34 @@ impl Handle {
         }
     }
 
-    /// Renews a lease as the leader. Returns 0 if this member has not applied a grant of the lease.
-    async fn renew_here(&self, lease: i64) -> Result<i64, RequestError> {
+    /// Renews the leases that need no entry as the leader, and waits for a round of reads that began afterwards.
+    async fn renew_batch_here(&self, leases: Vec<i64>) -> Result<Vec<Option<i64>>, RequestError> {
         let id = self.next_id();
-        match self.ask_in_time(id, Event::Renew { id, lease }).await? {
-            Reply::Renewed { ttl_s } => Ok(ttl_s),
+        match self.ask_in_time(id, Event::RenewBatch { id, leases }).await? {
+            Reply::RenewedBatch { ttls_s } => Ok(ttls_s),
             reply => unexpected(&reply),
         }
+    }
+
+    /// Renews any lease as the leader, and waits for a round of reads that began afterwards. Returns 0 if there is no
+    /// such lease.
+    async fn renew_undecided_here(&self, lease: i64) -> Result<i64, RequestError> {
+        let id = self.next_id();
+        let ttl_s = match self.ask_in_time(id, Event::Renew { id, lease }).await? {
+            Reply::Renewed { ttl_s } => ttl_s,
+            reply => unexpected(&reply),
+        };
+        self.linearize().await?;
+        Ok(ttl_s)
+    }
+
+    /// Fails unless this member leads in `term`, which was read before a renewal.
+    ///
+    /// Only then does the round after the renewal confirm that this member still led when it renewed the lease. A later
+    /// leader gives every lease its full TTL again, but it may have revoked this one.
+    fn check_still_leading(&self, term: u64) -> Result<(), RequestError> {
+        let is_same_term = self.status().raft.term.load(Ordering::Relaxed) == term;
+        if is_same_term && self.is_leader() { Ok(()) } else { Err(RequestError::LeaderChanged) }
     }
 
     /// Asks the leader, which may be this member.

@@ -487,7 +487,7 @@ impl Handle {
 
     /// Queues a request and waits for its reply until the timeout.
     async fn ask_in_time(&self, id: RequestId, event: Event) -> Result<Reply, RequestError> {
-        let span = matches!(event, Event::ReadIndex { .. }).then_some("linearize");
+        let span = event.awaits_read_round().then_some("linearize");
         self.begin_wait(span).end_with(self.in_time(self.ask(id, event)).await)
     }
 

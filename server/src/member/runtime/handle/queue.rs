@@ -178,7 +178,7 @@ impl OwnerQueue {
         if state.batch.requests.len() >= REQUESTS_MAX {
             return Err(QueueError::Full);
         }
-        let can_wait = state.has_read_round && matches!(request.event, Event::ReadIndex { .. });
+        let can_wait = state.has_read_round && request.event.awaits_read_round();
         state.proposers.extend(proposer.map(|proposer| (request.id, proposer)));
         state.batch.requests.push_back(request);
         if !can_wait {
@@ -204,6 +204,9 @@ impl OwnerQueue {
     /// Meanwhile, new reads do not wake the owner: they can only join the next round. The round ends with a tick or a
     /// message, and the owner takes this whole queue with either. A read that reaches the owner later is still
     /// confirmed by a round that began after it arrived.
+    ///
+    /// A batch of lease renewals waits in the same way. No lease can expire meanwhile, because the lease clock moves only
+    /// with a tick, and the owner takes this queue before each tick.
     pub(crate) fn set_read_round(&self, has_read_round: bool) {
         self.state.lock().has_read_round = has_read_round;
     }
@@ -344,6 +347,10 @@ mod tests {
         };
         assert!(wakes(false, |queue| push(queue, read()).unwrap()));
         assert!(!wakes(true, |queue| push(queue, read()).unwrap()));
+        let renewal = |queue: &OwnerQueue| {
+            push(queue, Event::RenewBatch { id: RequestId(1), leases: vec![7] }).unwrap();
+        };
+        assert!(wakes(false, renewal) && !wakes(true, renewal));
         let other = |queue: &OwnerQueue| {
             push(queue, Event::AwaitCompaction { id: RequestId(1), revision: 1 }).unwrap();
         };
