@@ -80,8 +80,8 @@
 //! # A lease
 //!
 //! Entries of the log grant and revoke leases. Renewals need no entry: only the leader knows when a lease expires,
-//! and a follower forwards renewals to it. When a lease expires, the leader proposes to revoke it. This deletes all
-//! keys of the lease in one revision.
+//! and a follower forwards renewals to it in batches. When a lease expires, the leader proposes to revoke it. This
+//! deletes all keys of the lease in one revision.
 //!
 //! # A failed member
 //!

@@ -20,6 +20,8 @@ mod compression;
 mod divergence;
 #[path = "upgrade/full_store.rs"]
 mod full_store;
+#[path = "upgrade/leases.rs"]
+mod leases;
 #[path = "upgrade/traces.rs"]
 mod traces;
 #[path = "upgrade/transfers.rs"]

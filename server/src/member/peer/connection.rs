@@ -169,6 +169,7 @@ impl Link {
             url: self.url[..].into(),
             apply_level: self.first.accepted.apply_level,
             takes_compressed_rows: self.first.accepted.takes_compressed_rows,
+            renewals: self.first.accepted.takes_renewal_batches.then(Arc::default),
         }
     }
 }

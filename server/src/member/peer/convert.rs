@@ -5,6 +5,7 @@ use quorate_proto::quoratepb as pb;
 use quorate_proto::quoratepb::ask_reply::Answer as WireAnswer;
 use quorate_proto::quoratepb::ask_request::Question as WireQuestion;
 
+use super::renewals::BATCH_LEASES_MAX;
 use crate::logic::replica::{CompactionHash, DigestQuestion, DigestReport};
 use crate::logic::state_machine::{ConfChange, Member, MembershipError};
 use crate::member::runtime::handle::{Answer, Hash, Question, RequestError, TimeToLive, TraceHint};
@@ -24,6 +25,7 @@ const REFUSALS: [(MembershipError, pb::ChangeRefusal); 8] = [
 pub(super) fn question(question: Question) -> WireQuestion {
     match question {
         Question::Renew { lease } => WireQuestion::RenewLease(lease),
+        Question::RenewBatch { leases } => WireQuestion::RenewBatch(pb::RenewalBatch { leases }),
         Question::TimeToLive { lease, keys_after } => WireQuestion::Lease(pb::LeaseQuestion {
             id: lease,
             with_keys: keys_after.is_some(),
@@ -41,6 +43,9 @@ pub(super) fn question(question: Question) -> WireQuestion {
 pub(super) fn question_from(question: WireQuestion) -> Option<Question> {
     Some(match question {
         WireQuestion::RenewLease(lease) => Question::Renew { lease },
+        WireQuestion::RenewBatch(pb::RenewalBatch { leases }) => {
+            (leases.len() <= BATCH_LEASES_MAX).then_some(Question::RenewBatch { leases })?
+        }
         WireQuestion::Lease(pb::LeaseQuestion { id, with_keys, keys_after }) => {
             let keys_after: Option<Bytes> = with_keys.then_some(keys_after);
             Question::TimeToLive { lease: id, keys_after }
@@ -67,6 +72,10 @@ pub(super) fn answer(reply: pb::AskReply) -> Result<Answer, RequestError> {
             Ok(pb::Failure::Timeout) | Err(_) => RequestError::Timeout,
         }),
         WireAnswer::RenewedTtlS(ttl_s) => Ok(Answer::Renewed { ttl_s }),
+        WireAnswer::RenewedBatch(pb::RenewedBatch { ttls_s }) => {
+            let ttls_s = ttls_s.into_iter().map(|ttl_s| (ttl_s != 0).then_some(ttl_s)).collect();
+            Ok(Answer::RenewedBatch { ttls_s })
+        }
         WireAnswer::Lease(pb::LeaseAnswer { exists, ttl_s, remaining_ms, keys }) => {
             Ok(Answer::TimeToLive(exists.then_some(TimeToLive { ttl_s, remaining_ms, keys })))
         }
@@ -85,6 +94,10 @@ pub(super) fn answer(reply: pb::AskReply) -> Result<Answer, RequestError> {
 pub(super) fn reply(answer: Result<Answer, RequestError>) -> pb::AskReply {
     let answer = match answer {
         Ok(Answer::Renewed { ttl_s }) => WireAnswer::RenewedTtlS(ttl_s),
+        Ok(Answer::RenewedBatch { ttls_s }) => {
+            let ttls_s = ttls_s.into_iter().map(|ttl_s| ttl_s.unwrap_or(0)).collect();
+            WireAnswer::RenewedBatch(pb::RenewedBatch { ttls_s })
+        }
         Ok(Answer::TimeToLive(None)) => WireAnswer::Lease(pb::LeaseAnswer::default()),
         Ok(Answer::TimeToLive(Some(TimeToLive { ttl_s, remaining_ms, keys }))) => {
             WireAnswer::Lease(pb::LeaseAnswer { exists: true, ttl_s, remaining_ms, keys })

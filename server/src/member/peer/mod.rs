@@ -3,7 +3,7 @@
 //! ```text
 //!  owner thread           thread "peers"                                 other member
 //!  Effect::Send    ->  Queue -> connection::run   == Peer.Raft ==>  service -> queue of its owner thread
-//!  Handle::renew   ->  Peers::ask                 == Peer.Ask  ==>  service -> its Handle
+//!  Handle::renew   ->  Peers::ask -> Renewals     == Peer.Ask  ==>  service -> its Handle
 //! ```
 //!
 //! Each member calls every other one on two connections. One carries entries and state snapshots. The other one carries
@@ -33,6 +33,7 @@ mod pages;
 mod port;
 mod progress;
 mod queue;
+mod renewals;
 mod repair;
 mod reports;
 mod restored;
@@ -64,12 +65,13 @@ use crate::member::runtime::handle::{
     Asked, AskedLevel, AskedSchemes, Capture, PeerNetwork, Question, RequestError,
 };
 use crate::storage::data_dir::APPLY_LEVEL;
-use crate::telemetry::{Metrics, stages};
+use crate::telemetry::{Metrics, Parent, stages};
 
 use counts::PeerCounts;
 use exit::ExitDetector;
 use identity::{NewerUrls, UNKNOWN_PROCESS};
 use queue::Queue;
+use renewals::Renewals;
 
 pub(crate) use admission::is_expulsion;
 pub use identity::{ListedProcess, Unverified};
@@ -153,6 +155,8 @@ struct Connected {
     /// The highest level that the peer's binary supports.
     apply_level: u32,
     takes_compressed_rows: bool,
+    /// `None` for a release up to 0.8, which gets each renewal as a question of its own.
+    renewals: Option<Arc<Renewals>>,
 }
 
 impl Peers {
@@ -196,6 +200,33 @@ impl Peers {
     fn channel_to(&self, id: u64) -> Option<Channel> {
         let peer = self.shared.peers.read().get(&id).cloned()?;
         peer.channel.read().as_ref().map(|connected| connected.channel.clone())
+    }
+
+    /// Returns the batches of renewals for a peer, while it is connected and takes them.
+    fn renewals_to(&self, id: u64) -> Option<Arc<Renewals>> {
+        let peer = self.shared.peers.read().get(&id).cloned()?;
+        peer.channel.read().as_ref()?.renewals.clone()
+    }
+
+    /// Sends one question by the RPC `Ask`. The peer continues the trace of `parent`.
+    fn call_ask(&self, member_id: u64, question: Question, parent: Option<Parent>) -> Asked {
+        let channel = self.channel_to(member_id);
+        let (greeting, question) = (Some(self.greeting(member_id)), convert::question(question));
+        Box::pin(async move {
+            let channel = channel.ok_or(RequestError::NoLeader)?;
+            let mut request = Request::new(AskRequest { greeting, question: Some(question) });
+            if let Some(parent) = parent {
+                let value = MetadataValue::from_bytes(&parent.encode());
+                request.metadata_mut().insert_bin(service::TRACE_KEY, value);
+            }
+            let mut client = PeerClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+            let reply = client.ask(request).await.map_err(|status| {
+                let peer_id = format_args!("{member_id:x}");
+                tracing::debug!(peer_id, %status, "a peer did not answer");
+                RequestError::Timeout
+            })?;
+            convert::answer(reply.into_inner())
+        })
     }
 
     fn label_of(&self, id: u64) -> String {
@@ -281,24 +312,17 @@ impl PeerNetwork for Peers {
     }
 
     fn ask(&self, member_id: u64, question: Question) -> Asked {
-        let channel = self.channel_to(member_id);
-        let (greeting, question) = (Some(self.greeting(member_id)), convert::question(question));
         let parent = stages::trace_for_peers().map(|trace| trace.as_parent());
-        Box::pin(async move {
-            let channel = channel.ok_or(RequestError::NoLeader)?;
-            let mut request = Request::new(AskRequest { greeting, question: Some(question) });
-            if let Some(parent) = parent {
-                let value = MetadataValue::from_bytes(&parent.encode());
-                request.metadata_mut().insert_bin(service::TRACE_KEY, value);
-            }
-            let mut client = PeerClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
-            let reply = client.ask(request).await.map_err(|status| {
-                let peer_id = format_args!("{member_id:x}");
-                tracing::debug!(peer_id, %status, "a peer did not answer");
-                RequestError::Timeout
-            })?;
-            convert::answer(reply.into_inner())
-        })
+        // An RPC continues only one trace, so a traced renewal goes alone.
+        if let Question::Renew { lease } = question
+            && parent.is_none()
+            && let Some(renewals) = self.renewals_to(member_id)
+        {
+            let peers = self.clone();
+            return renewals
+                .renew(lease, move |question| peers.call_ask(member_id, question, None));
+        }
+        self.call_ask(member_id, question, parent)
     }
 
     fn apply_level(&self, member_id: u64) -> AskedLevel {

@@ -324,6 +324,7 @@ impl PeerRpc for Service {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             apply_level: APPLY_LEVEL,
             takes_compressed_rows: true,
+            takes_renewal_batches: true,
         };
         // Cannot fail: the receiver exists, and the channel is empty.
         let _ = replies.send(Ok(accepted)).await;

@@ -48,15 +48,16 @@ impl Handle {
     pub async fn answer(&self, question: Question) -> Result<Answer, RequestError> {
         match question {
             Question::Renew { lease } => {
-                let term = self.status().raft.term.load(Ordering::Relaxed);
                 let ttl_s = match self.renew_batch_here(vec![lease]).await?[..] {
                     [Some(ttl_s)] => ttl_s,
                     // The lease may only seem to be missing, because another member has applied its grant before this
                     // one. After the round of the batch, this member has applied that grant too.
                     _ => Box::pin(self.renew_undecided_here(lease)).await?,
                 };
-                self.check_still_leading(term)?;
                 Ok(Answer::Renewed { ttl_s })
+            }
+            Question::RenewBatch { leases } => {
+                Ok(Answer::RenewedBatch { ttls_s: self.renew_batch_here(leases).await? })
             }
             Question::TimeToLive { lease, keys_after } => {
                 let id = self.next_id();
@@ -74,24 +75,29 @@ impl Handle {
         }
     }
 
-    /// Renews the leases that need no entry as the leader, and waits for a round of reads that began afterwards.
+    /// Renews the leases that need no entry as the leader, and confirms by a later round of reads that it leads.
     async fn renew_batch_here(&self, leases: Vec<i64>) -> Result<Vec<Option<i64>>, RequestError> {
         let id = self.next_id();
-        match self.ask_in_time(id, Event::RenewBatch { id, leases }).await? {
-            Reply::RenewedBatch { ttls_s } => Ok(ttls_s),
+        let term = self.status().raft.term.load(Ordering::Relaxed);
+        let ttls_s = match self.ask_in_time(id, Event::RenewBatch { id, leases }).await? {
+            Reply::RenewedBatch { ttls_s } => ttls_s,
             reply => unexpected(&reply),
-        }
+        };
+        self.check_still_leading(term)?;
+        Ok(ttls_s)
     }
 
-    /// Renews any lease as the leader, and waits for a round of reads that began afterwards. Returns 0 if there is no
+    /// Renews any lease as the leader, and confirms by a later round of reads that it leads. Returns 0 if there is no
     /// such lease.
     async fn renew_undecided_here(&self, lease: i64) -> Result<i64, RequestError> {
         let id = self.next_id();
+        let term = self.status().raft.term.load(Ordering::Relaxed);
         let ttl_s = match self.ask_in_time(id, Event::Renew { id, lease }).await? {
             Reply::Renewed { ttl_s } => ttl_s,
             reply => unexpected(&reply),
         };
         self.linearize().await?;
+        self.check_still_leading(term)?;
         Ok(ttl_s)
     }
 
@@ -261,6 +267,27 @@ fn scatter(mut word: u64) -> u64 {
 mod tests {
     use super::*;
     use crate::member::runtime::handle::tests::handle;
+
+    #[tokio::test]
+    async fn renewal_counts_only_if_its_round_confirms_the_same_leader() {
+        let changed = Err(RequestError::LeaderChanged);
+        for (term, leader_id, expected) in [(5, 1, Ok(60)), (6, 2, changed), (7, 1, changed)] {
+            let handle = handle(None);
+            let raft = &handle.status().raft;
+            handle.status().member_id.store(1, Ordering::Relaxed);
+            raft.leader_id.store(1, Ordering::Relaxed);
+            raft.term.store(5, Ordering::Relaxed);
+            let owner = async {
+                handle.queue().arrival().await;
+                let request = handle.queue().take_batch().requests.pop_front().unwrap();
+                raft.term.store(term, Ordering::Relaxed);
+                raft.leader_id.store(leader_id, Ordering::Relaxed);
+                request.waiter.reply.send(Reply::RenewedBatch { ttls_s: vec![Some(60)] }).unwrap();
+            };
+            let (answer, ()) = tokio::join!(handle.answer(Question::Renew { lease: 7 }), owner);
+            assert_eq!(answer, expected.map(|ttl_s| Answer::Renewed { ttl_s }));
+        }
+    }
 
     #[test]
     fn lease_clock_runs_while_any_voter_can_forward_renewals() {

@@ -64,6 +64,10 @@ pub enum Question {
     Renew {
         lease: i64,
     },
+    /// Renews those of the leases for which the answer needs no entry.
+    RenewBatch {
+        leases: Vec<i64>,
+    },
     TimeToLive {
         lease: i64,
         /// Also asks for a page of the lease's keys after this one.
@@ -99,6 +103,11 @@ pub enum Answer {
     /// The granted TTL in seconds, or 0 if there is no such lease.
     Renewed {
         ttl_s: i64,
+    },
+    /// The granted TTL of each lease, in the order of the question. `None` means that the lease needs a
+    /// [`Question::Renew`].
+    RenewedBatch {
+        ttls_s: Vec<Option<i64>>,
     },
     /// `None` if there is no such lease.
     TimeToLive(Option<TimeToLive>),
