@@ -87,7 +87,7 @@ impl Borrower {
         let batch = match self.runtime.as_deref().filter(|runtime| runtime.is_lent()) {
             None => queue.next_batch(deadline),
             Some(runtime) => runtime.visit(async {
-                if deadline <= began || queue.waiting_count() > 0 {
+                if deadline <= began || queue.needs_owner() {
                     receive().await;
                 } else {
                     let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(Duration::ZERO)));

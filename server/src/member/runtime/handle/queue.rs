@@ -105,6 +105,8 @@ struct State {
     waker: Option<Waker>,
     /// See [`OwnerQueue::set_read_round`].
     has_read_round: bool,
+    /// The number of requests in `batch` whose replies need the next round of reads.
+    reads: usize,
     is_closed: bool,
 }
 
@@ -178,10 +180,10 @@ impl OwnerQueue {
         if state.batch.requests.len() >= REQUESTS_MAX {
             return Err(QueueError::Full);
         }
-        let can_wait = state.has_read_round && request.event.awaits_read_round();
+        state.reads += usize::from(request.event.awaits_read_round());
         state.proposers.extend(proposer.map(|proposer| (request.id, proposer)));
         state.batch.requests.push_back(request);
-        if !can_wait {
+        if state.needs_owner() {
             self.wake(state);
         }
         Ok(())
@@ -201,9 +203,9 @@ impl OwnerQueue {
 
     /// Says whether a round of linearizable reads is under way. The owner calls this before it waits.
     ///
-    /// Meanwhile, new reads do not wake the owner: they can only join the next round. The round ends with a tick or a
-    /// message, and the owner takes this whole queue with either. A read that reaches the owner later is still
-    /// confirmed by a round that began after it arrived.
+    /// Meanwhile, reads neither wake the owner nor keep it awake: they can only join the next round. The round ends
+    /// with a tick or a message, and the owner takes this whole queue with either. A read that reaches the owner later is
+    /// still confirmed by a round that began after it arrived.
     ///
     /// A batch of lease renewals waits in the same way. No lease can expire meanwhile, because the lease clock moves only
     /// with a tick, and the owner takes this queue before each tick.
@@ -218,10 +220,10 @@ impl OwnerQueue {
         });
     }
 
-    /// Takes everything that waits. If nothing does, sleeps until something arrives or `deadline` passes.
+    /// Takes everything that waits. If nothing needs the owner, sleeps until something does or `deadline` passes.
     pub fn next_batch(&self, deadline: Instant) -> Batch {
         let mut state = self.state.lock();
-        while state.batch.is_empty() {
+        while !state.needs_owner() {
             state.is_owner_asleep = true;
             let timed_out = self.arrived.wait_until(&mut state, deadline).timed_out();
             state.is_owner_asleep = false;
@@ -241,11 +243,11 @@ impl OwnerQueue {
         self.peer_runtime.get()
     }
 
-    /// Waits until something has arrived, without blocking the thread.
+    /// Waits until something needs the owner, without blocking the thread.
     pub(crate) fn arrival(&self) -> impl Future<Output = ()> {
         poll_fn(|context| {
             let mut state = self.state.lock();
-            if !state.batch.is_empty() {
+            if state.needs_owner() {
                 return Poll::Ready(());
             }
             state.waker = Some(context.waker().clone());
@@ -253,10 +255,14 @@ impl OwnerQueue {
         })
     }
 
+    /// Returns whether anything waits that the owner should take now.
+    pub(crate) fn needs_owner(&self) -> bool {
+        self.state.lock().needs_owner()
+    }
+
     /// Returns the number of things that wait.
     pub(crate) fn waiting_count(&self) -> usize {
-        let Batch { events, messages, requests, stop } = &self.state.lock().batch;
-        events.len() + messages.len() + requests.len() + usize::from(stop.is_some())
+        self.state.lock().batch.count()
     }
 
     /// Takes everything that waits, which may be nothing.
@@ -292,7 +298,13 @@ impl OwnerQueue {
 }
 
 impl State {
+    fn needs_owner(&self) -> bool {
+        let can_wait = if self.has_read_round { self.reads } else { 0 };
+        self.batch.count() > can_wait
+    }
+
     fn take(&mut self) -> Batch {
+        self.reads = 0;
         self.message_bytes = 0;
         self.waker = None;
         std::mem::take(&mut self.batch)
@@ -300,11 +312,9 @@ impl State {
 }
 
 impl Batch {
-    fn is_empty(&self) -> bool {
-        self.events.is_empty()
-            && self.messages.is_empty()
-            && self.requests.is_empty()
-            && self.stop.is_none()
+    fn count(&self) -> usize {
+        let Self { events, messages, requests, stop } = self;
+        events.len() + messages.len() + requests.len() + usize::from(stop.is_some())
     }
 }
 
@@ -359,6 +369,20 @@ mod tests {
     }
 
     #[test]
+    fn waiting_reads_need_the_owner_once_their_round_can_begin() {
+        let queue = OwnerQueue::default();
+        push(&queue, read()).unwrap();
+        queue.set_read_round(true);
+        assert!(!queue.needs_owner());
+        queue.set_read_round(false);
+        assert!(queue.needs_owner());
+        queue.set_read_round(true);
+        assert_eq!(queue.next_batch(Instant::now()).requests.len(), 1, "a tick takes the read");
+        queue.push_event(Event::Tick { elapsed_ms: 100 });
+        assert!(queue.needs_owner());
+    }
+
+    #[test]
     fn owner_sleeps_until_an_arrival_or_its_deadline() {
         let queue = OwnerQueue::default();
         let (began, hour) = (Instant::now(), std::time::Duration::from_secs(3600));
@@ -372,6 +396,6 @@ mod tests {
             assert_eq!(queue.next_batch(began + hour).stop, Some(Stop::Requested));
         });
         assert!(began.elapsed() < hour);
-        assert!(queue.next_batch(Instant::now()).is_empty());
+        assert_eq!(queue.next_batch(Instant::now()).count(), 0);
     }
 }
