@@ -1,6 +1,6 @@
 //! Lets one of several operator processes work at a time, by a Lease object.
 //!
-//! The Lease only spares work. A process may lose it in the middle of a step. So [`cluster`](crate::cluster) records
+//! The Lease only spares work. A process may lose it in the middle of a step. So the module `cluster` records
 //! each step before taking it, and another process waits until that step has ended.
 //!
 //! A standby takes over 15 s after it has seen the last renewal. The holder counts from the moment at which it

@@ -169,7 +169,7 @@ impl Bootstrap {
         age.saturating_mul(2).clamp(RETRY_PAUSE, DOUBT_PAUSE_MAX)
     }
 
-    /// Returns the value of [`Observed::restore`], or `None` if these rules do not apply to the cluster.
+    /// Returns the state of the restore, or `None` if these rules do not apply to the cluster.
     pub(crate) fn restore(&self, observed: &Observed, now: Timestamp) -> Option<Restore> {
         if !self.applies(observed) {
             return None;
