@@ -113,7 +113,6 @@ tables:
     ratios:
       - [CPU per put with its 100 events, rate-watch, request_cpu, µs]
       - [p99 from a put's response to its event, rate-watch, request_p99, ms]
-      - [updates of Leases, rate-node-leases, rate, a second]
       - [CPU per update of a Lease, rate-node-leases, request_cpu, µs]
       - [p99 of such an update, rate-node-leases, request_p99, ms]
       - [p99 of their watcher's lag, rate-node-leases, node_watcher_p99, ms]
