@@ -224,14 +224,22 @@ async fn revoke_leases(url: &str) -> Outcome {
     }
 }
 
-/// Reads a backup at about 1 MB/s. Ends only with a failure.
-async fn read_slowly(mut backup: Streaming<SnapshotResponse>) -> Outcome {
+/// Reads backups at about 1 MB/s, beginning with `backup`. Ends only with a failure.
+///
+/// On a busy machine, a backup can end before a flood has filled the store, so the next one follows.
+async fn read_slowly(
+    maintenance: &mut MaintenanceClient<Channel>,
+    mut backup: Streaming<SnapshotResponse>,
+) -> Outcome {
     let mut interval = tokio::time::interval(PACE);
     loop {
         interval.tick().await;
         let mut bytes = 0;
         while bytes < 200_000 {
-            bytes += backup.message().await?.context("the backup has ended")?.blob.len();
+            match backup.message().await? {
+                Some(response) => bytes += response.blob.len(),
+                None => backup = maintenance.snapshot(SnapshotRequest {}).await?.into_inner(),
+            }
         }
     }
 }
@@ -265,7 +273,7 @@ fn lease_of_the_flooder_lives_through_a_long_wait() -> Outcome {
         };
         let outlast = async {
             tokio::select! {
-                failed = read_slowly(backup) => failed?,
+                failed = read_slowly(&mut maintenance, backup) => failed?,
                 waited = until(|| written_at.get().elapsed() >= wait) => waited?,
             }
             until(|| written_at.get().elapsed() < wait).await
