@@ -68,8 +68,6 @@ struct State<S> {
     is_write_blocked: bool,
     /// The number of writes that the client has taken.
     writes: u64,
-    /// The bytes of the next response that [`Sender::poll_probe`] has sent already.
-    sent_ahead: usize,
     outbox: Outbox,
     bandwidth_pings: BandwidthPings,
     /// Whether writes wait in the outbox for the [`Sender`].
@@ -83,9 +81,11 @@ struct State<S> {
     probe: Probe,
 }
 
-/// The state of the pings with which `presence` probes a client.
+/// The state of the bytes with which `presence` probes a client.
 struct Probe {
     written_at: Instant,
+    /// The bytes of the next response of HTTP/1 that [`Sender::poll_probe`] has sent already.
+    sent_ahead: usize,
     /// The bytes of an incomplete [`PROBE_PING`] that have been written.
     ping_bytes: usize,
     /// The rest of [`PING_REPLY_BYTES_MAX`].
@@ -101,14 +101,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientStream<S> {
             held: account.hold_bytes(0),
             is_write_blocked: false,
             writes: 0,
-            sent_ahead: 0,
             outbox: Outbox::default(),
             bandwidth_pings: BandwidthPings::default(),
             collects: false,
             is_reading: true,
             is_paused: false,
             is_within_frame: false,
-            probe: Probe { written_at: Instant::now(), ping_bytes: 0, reply_bytes: 0 },
+            probe: Probe {
+                written_at: Instant::now(),
+                sent_ahead: 0,
+                ping_bytes: 0,
+                reply_bytes: 0,
+            },
         })))
     }
 
@@ -273,7 +277,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
     /// # Errors
     /// If the client has closed its socket, and has answered an earlier byte with a reset.
     pub(crate) fn poll_probe(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let State { stream, sent_ahead, .. } = &mut *self.0.lock();
+        let State { stream, probe: Probe { sent_ahead, .. }, .. } = &mut *self.0.lock();
         if let Some(byte) = RESPONSE_PREFIX.get(*sent_ahead..=*sent_ahead) {
             *sent_ahead += ready!(Pin::new(&mut *stream).poll_write(cx, byte))?;
         }
@@ -517,9 +521,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let mut state = self.0.lock();
-        if state.sent_ahead > 0 {
-            let skipped = state.sent_ahead.min(data.iter().map(|part| part.len()).sum());
-            state.sent_ahead -= skipped;
+        if state.probe.sent_ahead > 0 {
+            let skipped = state.probe.sent_ahead.min(data.iter().map(|part| part.len()).sum());
+            state.probe.sent_ahead -= skipped;
             return Poll::Ready(Ok(skipped));
         }
         state.is_within_frame = true;

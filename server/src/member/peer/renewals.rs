@@ -1,6 +1,6 @@
 //! Forwards lease renewals to the leader in batches, because one RPC costs more than many renewals.
 //!
-//! A renewal leaves at once if no batch is under way. Those that arrive meanwhile gather, and leave together when that
+//! A renewal leaves at once if no batch is under way. Later renewals gather meanwhile, and leave together when that
 //! batch has ended:
 //!
 //! ```text

@@ -360,7 +360,7 @@ impl EarlyCompactor {
         if before.live_bytes.saturating_sub(after.live_bytes) >= limits.mass_deletion_bytes() {
             self.demand.large_write_term = None;
             // Earlier puts have filled the store with the deleted keys. If the tombstones matched those puts, the leader
-            // would compact although nobody writes. Keep `demand.term`, or repeated mass deletions would end every search.
+            // would compact although no client writes. Keep `demand.term`, or repeated mass deletions would end every search.
             self.churn = Churn::default();
         } else if !limits.is_small(added_bytes) {
             self.demand.large_write_term = Some(command.term);
