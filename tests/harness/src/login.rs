@@ -33,13 +33,15 @@ pub struct Login {
     pub token: String,
     /// Further metadata of each request, such as `traceparent`.
     pub metadata: Vec<(&'static str, String)>,
+    /// The deadline of each call. For a stream, it bounds the whole stream.
+    pub timeout: Duration,
 }
 
 impl Login {
     pub fn anonymous(url: &str) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let channel = runtime.block_on(crate::load::connect(url))?;
-        Ok(Self { runtime, channel, token: String::new(), metadata: Vec::new() })
+        Ok(Self { runtime, channel, token: String::new(), metadata: Vec::new(), timeout: TIMEOUT })
     }
 
     pub fn of(user: &str, url: &str) -> anyhow::Result<Self> {
@@ -134,7 +136,7 @@ impl Login {
     ) -> anyhow::Result<Streaming<R>> {
         let package = if method.contains('.') { "" } else { "etcdserverpb." };
         let mut request = Request::new(message);
-        request.set_timeout(TIMEOUT);
+        request.set_timeout(self.timeout);
         if !self.token.is_empty() {
             request.metadata_mut().insert("token", self.token.parse()?);
         }

@@ -329,8 +329,10 @@ fn work(client: &Login, metrics: SocketAddr, is_done: &AtomicBool) -> Outcome {
     let mut events = client.open::<pb::WatchResponse>("Watch/Watch", watch(b"shop/k".into()))?;
     ensure!(client.next(&mut events)?.created);
     while !is_done.load(Relaxed) {
+        let began = Instant::now();
         client.put("shop/k", "v").context("put")?;
         ensure!(client.next(&mut events).context("watch")?.events.len() == 1);
+        ensure!(began.elapsed() < DEADLINE, "the put or its event has stalled");
         // A flood of connections may evict a probe that this busy machine has delayed. A kubelet tries three times too.
         let probe = || get_plain(metrics, "/livez", DEADLINE / 6);
         let (status, _) = probe().or_else(|_| probe()).or_else(|_| probe()).context("/livez")?;
@@ -352,7 +354,9 @@ fn strangers_stop_neither_member_nor_client() -> Outcome {
     let mut server = Server::spawn(&program, Ports::free()?)?;
     server.wait_log("ready to serve client requests", DEADLINE)?;
     Login::secure(&server.url())?;
-    let client = Login::of("shop", &server.url())?;
+    let mut client = Login::of("shop", &server.url())?;
+    // One watch lasts for the whole test, which takes minutes on a busy machine.
+    client.timeout = 10 * DEADLINE;
     let token = client.token.clone();
     let client_at = |url: &str| {
         let mut client = Login::anonymous(url)?;
