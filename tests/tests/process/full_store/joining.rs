@@ -122,13 +122,13 @@ async fn write_small(url: &str) -> Outcome {
 fn pods_pass_a_joining_member_up_to_150_percent_and_then_cut_it_off() -> Outcome {
     const POD_BYTES: usize = 10_000;
     const USED: &str = "etcd_mvcc_db_total_size_in_use_in_bytes";
-    let it = Joining::start_with(with_setting(), 72, 72, 100_000)?;
+    let it = Joining::start_with(with_setting(), 72, 72, 40_000)?;
     let leader = &it.cluster[it.leader];
     let channel = it.relay.block_on(connect(&it.urls[1]))?;
     let put_pods = |count| {
         let pods = try_join_all((0..count).map(|_| put(&channel, "pod".into(), POD_BYTES)));
-        // The whole transfer would take two minutes.
-        it.relay.block_on(async { anyhow::Ok(tokio::time::timeout(DEADLINE / 6, pods).await??) })
+        // The whole transfer would take five minutes.
+        it.relay.block_on(async { anyhow::Ok(tokio::time::timeout(DEADLINE / 3, pods).await??) })
     };
     while (leader.metric(USED)? as usize) < QUOTA_BYTES * 148 / 100 {
         ensure!(!it.leader_has_logged("state snapshot not sent"), "the transfer was cut early");
@@ -165,7 +165,8 @@ fn member_joins_while_writes_take_the_store_beyond_its_quota() -> Outcome {
 
 #[test]
 fn flood_of_small_writes_cuts_the_transfer_off() -> Outcome {
-    let it = Joining::start(100_000)?;
+    // The whole transfer would take six minutes.
+    let it = Joining::start(40_000)?;
     runtime()?.block_on(async {
         let channel = connect(&it.urls[1]).await?;
         let write = async |_| -> Outcome {
@@ -174,7 +175,7 @@ fn flood_of_small_writes_cuts_the_transfer_off() -> Outcome {
             }
             Ok(())
         };
-        anyhow::Ok(tokio::time::timeout(DEADLINE / 2, try_join_all((0..100).map(write))).await??)
+        anyhow::Ok(tokio::time::timeout(DEADLINE, try_join_all((0..100).map(write))).await??)
     })?;
     assert!(!it.leader_has_logged("sent a state snapshot"));
     assert_never_alarmed(&it.cluster);
