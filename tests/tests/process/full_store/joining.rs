@@ -122,23 +122,31 @@ async fn write_small(url: &str) -> Outcome {
 fn pods_pass_a_joining_member_up_to_150_percent_and_then_cut_it_off() -> Outcome {
     const POD_BYTES: usize = 10_000;
     const USED: &str = "etcd_mvcc_db_total_size_in_use_in_bytes";
-    let it = Joining::start_with(with_setting(), 72, 72, 40_000)?;
+    let it = Joining::start_with(with_setting(), 72, 72, 100_000)?;
     let leader = &it.cluster[it.leader];
     let channel = it.relay.block_on(connect(&it.urls[1]))?;
-    let put_pods = |count| {
-        let pods = try_join_all((0..count).map(|_| put(&channel, "pod".into(), POD_BYTES)));
-        // The whole transfer would take five minutes.
-        it.relay.block_on(async { anyhow::Ok(tokio::time::timeout(DEADLINE / 3, pods).await??) })
+    let put_pods = || {
+        let pods = try_join_all((0..10).map(|_| put(&channel, "pod".into(), POD_BYTES)));
+        // The whole transfer would take two minutes.
+        it.relay.block_on(async { anyhow::Ok(tokio::time::timeout(DEADLINE / 6, pods).await??) })
     };
-    while (leader.metric(USED)? as usize) < QUOTA_BYTES * 148 / 100 {
-        ensure!(!it.leader_has_logged("state snapshot not sent"), "the transfer was cut early");
-        ensure!(!it.leader_has_logged("sent a state snapshot"), "the transfer holds no history");
-        // On a busy machine each round takes a second, so small rounds alone would outlast the transfer.
-        let is_near = leader.metric(USED)? as usize > QUOTA_BYTES * 135 / 100;
-        put_pods(if is_near { 10 } else { 50 })?;
+    let client = Client::open(&it.urls[1])?;
+    loop {
+        let used_percent = leader.metric(USED)? as usize * 100 / QUOTA_BYTES;
+        if used_percent >= 148 {
+            break;
+        }
+        let log = leader.log();
+        ensure!(!log.contains("state snapshot not sent"), "the transfer was cut early: {log}");
+        ensure!(!log.contains("sent a state snapshot"), "the transfer holds no history");
+        put_pods()?;
+        // On a busy machine, the Pods alone would take longer than the transfer.
+        if used_percent < 140 {
+            rewrite(&client, 2)?;
+        }
     }
     for _ in 0..QUOTA_BYTES / 10 / (10 * POD_BYTES) {
-        put_pods(10)?;
+        put_pods()?;
     }
     ensure!((leader.metric(USED)? as usize) < QUOTA_BYTES * 152 / 100);
     assert_never_alarmed(&it.cluster);
@@ -165,8 +173,8 @@ fn member_joins_while_writes_take_the_store_beyond_its_quota() -> Outcome {
 
 #[test]
 fn flood_of_small_writes_cuts_the_transfer_off() -> Outcome {
-    // The whole transfer would take six minutes.
-    let it = Joining::start(40_000)?;
+    // The whole transfer would take longer than the deadline.
+    let it = Joining::start(100_000)?;
     runtime()?.block_on(async {
         let channel = connect(&it.urls[1]).await?;
         let write = async |_| -> Outcome {
