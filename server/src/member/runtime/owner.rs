@@ -372,16 +372,15 @@ impl<B: BackgroundWork> Owner<B> {
         for id in self.handle.queue().take_exits() {
             self.replica.note_exit(id);
         }
-        let proposers = self.handle.queue().take_proposers(&batch.requests);
         for request in batch.requests {
             self.waiting.insert(request.id, request.waiter);
             if let Some(trace) = request.trace {
                 self.handle.traced_entries().add_own(request.id, trace.as_parent());
             }
             self.replica.handle(request.event, &mut self.effects)?;
-        }
-        for (id, proposer) in proposers {
-            self.replica.set_proposer(id, proposer);
+            if let Some(proposer) = request.proposer {
+                self.replica.set_proposer(request.id, proposer);
+            }
         }
         Ok(batch.stop.is_some())
     }

@@ -532,8 +532,8 @@ impl Handle {
         let (reply, wait) = oneshot::channel();
         let waiter = Waiter { reply, permit, lane: wakeups::lane() };
         let trace = proposer.as_ref().and_then(|_| stages::trace_for_peers());
-        let request = Request { id, event, waiter, trace };
-        self.queue().push_request_of(request, proposer).map_err(|error| match error {
+        let request = Request { id, event, waiter, proposer, trace };
+        self.queue().push_request(request).map_err(|error| match error {
             QueueError::Full => RequestError::TooManyRequests,
             QueueError::Closed => RequestError::Stopped,
         })?;

@@ -5,14 +5,13 @@
 //! them. Messages of peers are limited in number and in bytes, client requests in number. [`Handle`](super::Handle)
 //! limits the bytes of proposals.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use rustc_hash::FxBuildHasher;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::admission::READS_MAX;
@@ -41,6 +40,8 @@ pub struct Request {
     pub id: RequestId,
     pub event: Event,
     pub waiter: Waiter,
+    /// The client's side of a proposal. `None` if the request is no proposal.
+    pub(crate) proposer: Option<Proposer>,
     /// The span under which the peers continue the trace of a proposal.
     pub trace: Option<Trace>,
 }
@@ -95,8 +96,6 @@ struct State {
     batch: Batch,
     /// Bytes of the messages in `batch`.
     message_bytes: usize,
-    /// The proposers of the requests that are proposals.
-    proposers: HashMap<RequestId, Proposer, FxBuildHasher>,
     /// The peers that seem to have exited, and have sent no message since.
     exited: Vec<u64>,
     /// The owner sleeps: the next push must wake it.
@@ -164,15 +163,6 @@ impl OwnerQueue {
     /// # Errors
     /// If too many requests wait, or if the owner has stopped.
     pub fn push_request(&self, request: Request) -> Result<(), QueueError> {
-        self.push_request_of(request, None)
-    }
-
-    /// Queues a request as [`OwnerQueue::push_request`], with its proposer if it is a proposal.
-    pub(super) fn push_request_of(
-        &self,
-        request: Request,
-        proposer: Option<Proposer>,
-    ) -> Result<(), QueueError> {
         let mut state = self.state.lock();
         if state.is_closed {
             return Err(QueueError::Closed);
@@ -181,24 +171,11 @@ impl OwnerQueue {
             return Err(QueueError::Full);
         }
         state.reads += usize::from(request.event.awaits_read_round());
-        state.proposers.extend(proposer.map(|proposer| (request.id, proposer)));
         state.batch.requests.push_back(request);
         if state.needs_owner() {
             self.wake(state);
         }
         Ok(())
-    }
-
-    /// Takes the proposers of the requests in a batch.
-    pub(crate) fn take_proposers(
-        &self,
-        requests: &VecDeque<Request>,
-    ) -> Vec<(RequestId, Proposer)> {
-        if requests.is_empty() {
-            return Vec::new();
-        }
-        let proposers = &mut self.state.lock().proposers;
-        requests.iter().filter_map(|request| proposers.remove_entry(&request.id)).collect()
     }
 
     /// Says whether a round of linearizable reads is under way. The owner calls this before it waits.
@@ -274,7 +251,6 @@ impl OwnerQueue {
     pub fn close(&self) -> Batch {
         let mut state = self.state.lock();
         state.is_closed = true;
-        state.proposers.clear();
         state.take()
     }
 
@@ -324,7 +300,7 @@ mod tests {
 
     fn push(queue: &OwnerQueue, event: Event) -> Result<(), QueueError> {
         let waiter = Waiter { reply: oneshot::channel().0, permit: None, lane: 0 };
-        queue.push_request(Request { id: RequestId(1), event, waiter, trace: None })
+        queue.push_request(Request { id: RequestId(1), event, waiter, proposer: None, trace: None })
     }
 
     fn read() -> Event {
