@@ -52,21 +52,31 @@ impl Releases {
         of_pods.chain(desired).find(|tag| self.is_old(tag)).map(str::to_owned)
     }
 
-    /// Returns whether a rolling update may be unable to take the members to one of the `next` tags, which are those of the
-    /// templates and of the spec. An old tag counts even if it stays, because its digest or its repository may change.
-    pub(crate) fn needs_full_stop(&self, observed: &Observed, next: &[String]) -> bool {
+    /// Returns whether a rolling update may be unable to take the members to the tags of the `templates`, or to the
+    /// `desired` one. An old tag counts even if it stays, because its digest or its repository may change.
+    pub(crate) fn needs_full_stop(
+        &self,
+        observed: &Observed,
+        templates: &[String],
+        desired: &str,
+    ) -> bool {
+        let next = || templates.iter().map(String::as_str).chain([desired]);
         let claims = observed.claims.values();
         let ran = Vec::from_iter(
             claims.filter_map(|claim| claim.tag.as_deref().or(claim.member.map(|_| NO_TAG))),
         );
         // After the loss of all PVCs no pod rolls, and only the templates say which image the pods had.
         if ran.is_empty() {
-            return next.iter().any(|tag| self.is_old(tag));
+            return next().any(|tag| self.is_old(tag));
+        }
+        // The same goes for the PVCs of the operator 0.1, which noted no tag, until their members have responded.
+        if ran.contains(&NO_TAG) && templates.iter().any(|tag| self.is_old(tag)) {
+            return true;
         }
         let is_skip = |ran: &str, next: &str| {
             version(ran).zip(version(next)).is_some_and(|(from, to)| skips(from, to))
         };
-        ran.into_iter().any(|ran| self.is_old(ran) || next.iter().any(|next| is_skip(ran, next)))
+        ran.into_iter().any(|ran| self.is_old(ran) || next().any(|next| is_skip(ran, next)))
     }
 }
 

@@ -22,8 +22,8 @@ pub(crate) fn add(subject: &Subject, own_image: &Image, seen: &mut Observation) 
     let desired = (!cluster.desired.is_refused).then_some(tag.as_str());
     let observed = &mut seen.observed;
     observed.risks.old_tag = releases.old_tag(observed, desired);
-    let next = Vec::from_iter(children.template_tags().into_iter().flatten().chain([tag.clone()]));
-    observed.changes.needs_full_stop = releases.needs_full_stop(observed, &next);
+    let templates = Vec::from_iter(children.template_tags().into_iter().flatten());
+    observed.changes.needs_full_stop = releases.needs_full_stop(observed, &templates, &tag);
 
     // A Job reports no release, and the members say nothing about the other tags of another repository.
     let job_image = settings::image(object);

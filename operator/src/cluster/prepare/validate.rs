@@ -49,19 +49,21 @@ impl Limits {
     pub(crate) fn of(children: &Children, uid: &str) -> Self {
         let formers =
             children.claims.iter().filter_map(|claim| claim.annotations().get(ADOPTED_FROM));
-        // Members refuse a distant peer, so a roll from an old image called `latest` must not skip a release either.
-        let noted = || {
-            children
-                .noted_releases()
-                .into_values()
-                .max()
-                .filter(|release| *release < OLDEST_SUPPORTED)
+        // Members refuse a distant peer, so a roll must not skip a release even if the PVCs name no version. That happens
+        // with an old image called `latest`, and with the PVCs of the operator 0.1, which noted no tag.
+        let old_release = || {
+            let running = match children.running {
+                Running::AtLeast(lowest) if children.has_data() => Some(lowest),
+                _ => None,
+            };
+            let noted = children.noted_releases().into_values().max();
+            noted.or(running).filter(|release| *release < OLDEST_SUPPORTED)
         };
         Self {
             granted_bytes_max: children.granted_bytes_max(uid),
             common_bytes: children.claims.iter().filter_map(granted_bytes).min().unwrap_or(0),
             version: evidence::cluster_version(children.observed_claims(uid).values())
-                .or_else(noted),
+                .or_else(old_release),
             running: children.running,
             quota: QuotaFacts::of(children, uid),
             adopted_from: formers.cloned().collect(),

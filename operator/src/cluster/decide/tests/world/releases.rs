@@ -54,9 +54,8 @@ impl World {
         let desired = tag(&wanted.template);
         observed.risks.old_tag =
             releases.old_tag(observed, (!wanted.is_refused).then_some(desired.as_str()));
-        let mut next = self.template_tags();
-        next.push(desired);
-        observed.changes.needs_full_stop = releases.needs_full_stop(observed, &next);
+        observed.changes.needs_full_stop =
+            releases.needs_full_stop(observed, &self.template_tags(), &desired);
     }
 
     /// Makes a random change or fault in a cluster of release 0.5, whose user asks for 0.9 at some point.
