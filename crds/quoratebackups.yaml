@@ -56,7 +56,7 @@ spec:
                 - name
                 type: object
               encryption:
-                description: Encrypts backups with `age`. Needs version 0.3 in the image of the Jobs.
+                description: Encrypts backups with `age`.
                 properties:
                   secretRef:
                     description: >-

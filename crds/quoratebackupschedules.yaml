@@ -84,7 +84,7 @@ spec:
                       rule: self.matches('^([1-9][0-9]{2,3}ms|10000ms|[1-9]s|10s)$')
                 type: object
               encryption:
-                description: Encrypts backups with `age`. Needs version 0.3 in the image of the Jobs.
+                description: Encrypts backups with `age`.
                 properties:
                   secretRef:
                     description: >-
@@ -351,9 +351,7 @@ spec:
                       `bootstrap.fromBackup.archive.name` takes it.
                     type: string
                   defects:
-                    description: >-
-                      Number of corrupt or missing objects that verifications have recorded. Absent
-                      with an archiver of version 0.2.
+                    description: Number of corrupt or missing objects that verifications have recorded.
                     format: int64
                     type: integer
                   from:

@@ -414,7 +414,7 @@ spec:
                     description: >-
                       Starts a new cluster from the newest backup of its namespace and name, and
                       empty only if there is none. A cluster that has started only checks it, see
-                      `status.forecast`. Needs version 0.4 in `image`.
+                      `status.forecast`.
                     properties:
                       encryption:
                         description: The key, if the backups are encrypted.
@@ -626,10 +626,10 @@ spec:
                         x-kubernetes-int-or-string: true
                     type: object
                   compactWhenFull:
-                    description: "Near the quota, compacts history that `autoCompaction` would still keep, so that writes go on. Needs version 0.8 in `image`. Default: true for a new cluster; an existing cluster keeps what it has."
+                    description: "Near the quota, compacts history that `autoCompaction` would still keep, so that writes go on. Default: true for a new cluster; an existing cluster keeps what it has."
                     type: boolean
                   compress:
-                    description: "Compresses large values on the members' disks. Needs version 0.8 in `image`, and a defragmentation without it before the image goes back to 0.7. Default: as for `compactWhenFull`."
+                    description: "Compresses large values on the members' disks. Default: as for `compactWhenFull`."
                     type: boolean
                   electionTimeout:
                     default: 1s

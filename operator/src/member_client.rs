@@ -76,7 +76,6 @@ pub(crate) fn leading<'a>(members: &'a Members, observed: &Observed) -> Option<&
 /// A member's response to `Status`.
 pub(crate) struct MemberReply {
     pub(crate) status: StatusResponse,
-    pub(crate) is_compressed: bool,
     /// The bytes that no compaction can free. Members before release 0.9 do not report them.
     pub(crate) live_bytes: Option<u64>,
     /// Whether the member's release reads its quota from a file. The same release began to report the live bytes.
@@ -133,15 +132,14 @@ impl MemberClient {
         let reply =
             tokio::time::timeout(CALL_TIMEOUT, client.status(StatusRequest::default())).await;
         let reply = reply.map_err(|_| Status::deadline_exceeded("no response"))??;
-        let is_compressed = reply.metadata().contains_key(member_metadata::COMPRESSED);
         let reads_quota_file = reply.metadata().contains_key(member_metadata::LIVE_BYTES);
         let live_bytes =
             member_metadata::read_number(reply.metadata(), member_metadata::LIVE_BYTES);
-        Ok(MemberReply { status: reply.into_inner(), live_bytes, is_compressed, reads_quota_file })
+        Ok(MemberReply { status: reply.into_inner(), live_bytes, reads_quota_file })
     }
 
     /// # Errors
-    /// The member did not answer. A member of release 0.2 answers `Unimplemented`.
+    /// The member did not answer.
     pub(crate) async fn quotas(&self) -> Result<QuotasResponse, Status> {
         let mut client = InsightClient::new(self.channel.clone());
         let reply = tokio::time::timeout(CALL_TIMEOUT, client.quotas(QuotasRequest {})).await;
@@ -207,13 +205,13 @@ impl MemberClient {
     /// Returns the release of the member that has sent this reply, where [`OLDEST_SUPPORTED`] also stands for later ones.
     /// Only the metrics have the release of an older member. The result is `None` if they cannot be read.
     pub(crate) async fn release(self, reply: &MemberReply) -> Option<Version> {
-        if reply.reads_quota_file || reply.is_compressed {
+        if reply.reads_quota_file {
             return Some(OLDEST_SUPPORTED);
         }
         Some(self.page("/metrics").await?.lines().find_map(built_release)?.min(OLDEST_SUPPORTED))
     }
 
-    /// Returns the rating of a slow disk. A member of release 0.2 has none, nor has a member that does not respond.
+    /// Returns the rating of a slow disk. A member that does not respond has none.
     pub(crate) async fn slow_disk(self) -> Option<DiskRating> {
         match self.page("/diskz").await?.trim_end() {
             "slow" => Some(DiskRating::Slow),

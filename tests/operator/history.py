@@ -14,7 +14,6 @@ import urllib.error
 import urllib.request
 
 from kube import (
-    CONTEXT,
     Failure,
     annotate,
     check,
@@ -31,6 +30,7 @@ from kube import (
     url_host,
 )
 from security import changes_operator, helm, released_chart
+from upgrades import last_commit
 
 VARIABLE = "QUORATE_COMPACT_WHEN_FULL"
 COMPRESS = "QUORATE_COMPRESS"
@@ -155,42 +155,14 @@ class HistoryScenarios:
             rolled(name, before)
             check_variable(name, ["false"])
 
-    def compressed_rollback(self):
-        """The image of release 0.7 is refused while a store is compressed. The steps in the status lead back to it."""
-        old_tag = self.image_0_7.rsplit(":", 1)[1]
-        value = "v" * 17_000
-        compressed = lambda: metric_sum(name, "quorate_state_store_compressed")
-        # The scenarios before this one may have left the operator of an older release.
-        self.install()
-        with self.cluster("compressed") as name:
-            etcdctl = lambda *words: kubectl("exec", f"{name}-0", "--", "etcdctl", *words)
-            etcdctl("put", "large", value)
-            until(60, "each member has flushed the value", lambda: compressed() == 3)
-            before = uids(name)
-            patch(name, {"image": {"tag": old_tag}})
-            advice = lambda: re.search(r"run `kubectl (quorate ctl [^`]+)`", json.dumps(get("qc", name)["status"]))
-            command = until(60, "the status names the steps", advice)[1]
-            check(uids(name) == before, "a member restarted")
-
-            patch(name, {"image": {"tag": None}, "config": {"compress": False}})
-            rolled(name, before)
-            run("kubectl", *command.split()[:2], "--context", os.environ[CONTEXT], *command.split()[2:])
-            check(compressed() == 0, "a store is still compressed")
-            before = uids(name)
-            patch(name, {"image": {"tag": old_tag}})
-            rolled(name, before)
-            check(etcdctl("get", "large", "--print-value-only").strip() == value, "the value has changed")
-
     def operator_rollback(self):
-        """A new cluster keeps its members and their variable through a rollback of the operator to 0.7, and the next upgrade."""
+        """A new cluster keeps its members and their variable through a rollback of the operator to the last release, and back."""
         self.install()
         with tempfile.TemporaryDirectory() as old, self.cluster("recorded") as name:
             before = uids(name)
             kubectl("rollout", "restart", f"statefulset/{name}")
             rolled(name, before)
-            changes_operator(name, lambda: helm("upgrade", *released_chart("6461eb0", self.image_0_7, old)))
-            # Release 0.7 ignores this command, so the upgrade must not carry it out.
-            kubectl("rollout", "restart", f"statefulset/{name}")
+            changes_operator(name, lambda: helm("upgrade", *released_chart(last_commit(), self.last_image, old)))
             changes_operator(name, self.install)
             before = uids(name)
             annotate(name, "restart", "now")

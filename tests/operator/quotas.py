@@ -1,30 +1,15 @@
 """The scenarios of suite.py for QuorateQuota."""
 
 import contextlib
-import copy
 import json
-import tempfile
 import time
 
 import pki
-from kube import Failure, annotate, apply, check, get, kubectl, rolled, uids, until
+from kube import Failure, apply, check, get, kubectl, uids, until
 from plugin import quorate
-from security import (
-    AUTH,
-    TLS,
-    changes_operator,
-    ctl,
-    declare,
-    helm,
-    image_spec,
-    manifest,
-    refused,
-    released_chart,
-    roll,
-)
+from security import AUTH, TLS, ctl, declare, manifest, refused
 
 NAME = "limited"
-OLD = "limited-old"
 EXCEEDED = "prefix quota exceeded"
 # Each could break the YAML of the quota file, a shell, a metric or a terminal.
 HOSTILE_PREFIXES = ["", " ", "null", '"\\', "a\n  - prefix: b", "$(POD_NAME)", "#é😀\u0085\ufeff", "\x00\x1b[2J", "{{a}}", "x" * 1024]
@@ -88,18 +73,9 @@ class QuotaScenarios:
         check(uids("demo") == before, "a quota restarted a pod")
 
     def quotas(self):
-        """Quotas work with TLS and users, with any prefix, and after a late CRD. Members of release 0.2 stay as they are."""
-        has_releases = self.image_0_2 and all(self.images_after_0_2)
+        """Quotas work with TLS and users, with any prefix, and after a late CRD."""
+        self.install()
         with contextlib.ExitStack() as undo:
-            if has_releases:
-                with tempfile.TemporaryDirectory() as folder:
-                    helm("upgrade", "--install", *released_chart("7b5244c", self.image_0_2, folder))
-                undo.enter_context(self.cluster(OLD, 1))
-                old_template = get("statefulset", OLD)["spec"]["template"]
-                changes_operator(OLD, self.install)
-            else:
-                self.install()
-
             # The operator starts, and makes a cluster, without the CRD.
             kubectl("delete", "crd", "quoratequotas.quorate.io")
             kubectl("rollout", "restart", "deployment/quorate-operator")
@@ -111,8 +87,6 @@ class QuotaScenarios:
             undo.callback(kubectl, "delete", "qq", "--all")
             self.check_user_is_limited()
             self.check_any_spec_is_loaded()
-            if has_releases:
-                self.check_old_members(old_template)
 
     def check_user_is_limited(self):
         declare("shopper", NAME, {"shop/": "ReadWrite"})
@@ -135,24 +109,3 @@ class QuotaScenarios:
             reports(f"odd-{number}", "AllMembers")
         limits = {prefix: one["live_bytes_limit"] for prefix, one in loaded(NAME).items() if prefix != "shop/"}
         check(limits == {prefix: TYPED_SIZES.get(size, size) for prefix, size in expected.items()}, f"the member has {limits}")
-
-    def check_old_members(self, template):
-        """Members of release 0.2 get no new flag or volume, even with a restart. An upgrade brings the quota."""
-        quota("old", OLD, keys=0)
-        reports("old", "OldRelease", members="0/1")
-        check(get("statefulset", OLD)["spec"]["template"] == template, "the template of the old cluster has changed")
-        before = uids(OLD)
-        annotate(OLD, "restart", "now")
-        rolled(OLD, before)
-        # Each restarted member gets the hook that lets it leave the Service first. The kubelet runs it, so any image will do.
-        expected = copy.deepcopy(template["spec"])
-        expected["containers"][0]["lifecycle"] = {"preStop": {"sleep": {"seconds": 3}}}
-        restarted = get("statefulset", OLD)["spec"]["template"]["spec"]
-        check(restarted == expected, f"a restart has changed the old pods from {template['spec']} to {restarted}")
-        refused("set spec.image.tag to 0.3", quorate, "console", OLD, "--no-open")
-
-        # Members skip no minor version.
-        for image in (*self.images_after_0_2, self.image):
-            roll(OLD, {"image": image_spec(image)})
-            reports("old", "AllMembers", members="1/1")
-            refused(EXCEEDED, put, f"{OLD}-0", "shop/a")

@@ -239,8 +239,6 @@ class SecurityScenarios:
             shown = kubectl("logs", "logins-0") + kubectl("logs", "--tail=-1", "-l", OPERATOR)
             shown += str([events("logins"), get("qc", "logins")])
             check(not any(secret in shown for secret in secrets), "a password or a key is shown")
-            patch("logins", {"image": {"tag": "0.1.0"}})
-            check("level 2" in reported("logins", "SpecRefused"), "the status lacks the cause")
         with self.cluster("relogin", replicas=1, tls=TLS, auth=AUTH, bootstrap=backup):
             check(ctl("relogin", "user", "list").split() == ["alice", "root"], "a user is gone")
 
@@ -415,17 +413,8 @@ class SecurityScenarios:
     def last_release(self):
         """This operator takes over the last release's cluster with TLS and users, upgrades it, and takes it back."""
         commit = (TOP / "tests/releases/list.txt").read_text().split()[-1]
-        self.upgrade_and_go_back(commit, [self.image, self.last_image])
-
-    def release_0_2(self):
-        """The same works from release 0.2, one minor version at a time."""
-        between = self.images_after_0_2
-        self.upgrade_and_go_back("7b5244c", [*between, self.image, *reversed(between), self.image_0_2])
-
-    def upgrade_and_go_back(self, commit, images):
-        """Rolls a cluster of a release through the images. The last image is that of the release."""
         with tempfile.TemporaryDirectory() as old, contextlib.ExitStack() as undo:
-            chart = released_chart(commit, images[-1], old)
+            chart = released_chart(commit, self.last_image, old)
             helm("upgrade", "--install", *chart)
             undo.enter_context(self.cluster("last", tls=TLS, auth=AUTH))
             declare("stayer", "last", {"load/": "ReadWrite"})
@@ -433,43 +422,8 @@ class SecurityScenarios:
             undo.enter_context(self.writes("last", "stayer"))
             before = claims("last")
             changes_operator("last", self.install)
-            for image in images:
+            for image in (self.image, self.last_image):
                 roll("last", {"image": image_spec(image)})
                 kubectl("wait", "--for=condition=Enforced", "qu/stayer")
             changes_operator("last", lambda: helm("upgrade", *chart))
             check(claims("last") == before, "a PVC was replaced")
-
-    def released(self):
-        """This operator takes over a cluster of release 164a0e3 without a restart, upgrades it, and takes it back."""
-        # Members skip no minor version, so they get the image of release 0.2.
-        old_image, new_image = image_spec(self.old_image), image_spec(self.image_0_2)
-        with tempfile.TemporaryDirectory() as old, contextlib.ExitStack() as undo:
-            chart = released_chart("164a0e3", self.old_image, old)
-            helm("upgrade", "--install", *chart)
-            undo.enter_context(self.cluster("old"))
-            undo.enter_context(self.writes("old"))
-            changes_operator("old", self.install)
-            check("set tls.mode" in conditions("old")["Secure"]["message"], "the status lacks the next step")
-            check("hibernated" in conditions("old")["OldRelease"]["message"], "the status lacks the way up")
-            patch("old", {"replicas": 2})
-            check("does not remove member 2" in reported("old", "OldRelease"), "an old cluster shrinks")
-            patch("old", {"replicas": 3})
-            ready("old")
-            self.save("old")
-            for name, image in {"on-old": old_image, "on-new": {}}.items():
-                values = {"replicas": 1, "storage": {"size": "100Mi", "onDelete": "Delete"}, "image": image}
-                values["tls"] = {"mode": "Disabled"}
-                helm("install", name, f"{old}/charts/quorate", "--values", "-", text=json.dumps(values))
-                ready(name)
-                check(self.etcdctl(name, "put", "key", "value") == "OK", "plaintext does not work")
-                helm("uninstall", name)
-            before = claims("old")
-            patch("old", {"tls": TLS | {"allowPlaintext": True}})
-            reported("old", "WaitingForUpgrade")
-            roll("old", {"image": new_image})
-            patch("old", {"image": old_image})
-            check("TLS" in reported("old", "SpecRefused"), "the status lacks the cause")
-            roll("old", {"image": new_image, "tls": {"mode": "Disabled", "peers": "Disabled"}})
-            roll("old", {"image": old_image})
-            changes_operator("old", lambda: helm("upgrade", *chart))
-            check(claims("old") == before, "a PVC was replaced")

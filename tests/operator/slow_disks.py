@@ -5,7 +5,6 @@ import json
 import pathlib
 import shutil
 import subprocess
-import tempfile
 import threading
 import time
 
@@ -22,7 +21,7 @@ from kube import (
     uids,
     until,
 )
-from security import OPERATOR, helm, released_chart
+from security import OPERATOR
 
 NAME = "slow"
 SYNC_MS = 200
@@ -122,7 +121,6 @@ class SlowDiskScenarios:
                 annotate(NAME, "restart", "now")
                 rolled(NAME, before)
                 wait_left(healthy)
-                self.check_rollback(everyone, healthy)
             wait_serving(everyone)
             until(30, "the condition ends", lambda: "SlowDisk" not in conditions(NAME))
             check(list(get("service", NAME)["spec"]["selector"]) == ["quorate.io/cluster"], "the Service stays narrowed")
@@ -168,17 +166,3 @@ class SlowDiskScenarios:
                 kubectl("uncordon", node)
             kubectl("wait", "--for=condition=Ready", "--timeout=90s", f"pod/{drained}")
             wait_left(healthy)
-
-    def check_rollback(self, everyone, healthy):
-        """Lets the operator of release 0.2 take over a narrowed Service, and hand it back."""
-        if not self.image_0_2:
-            return
-        before = uids(NAME)
-        with tempfile.TemporaryDirectory() as old:
-            helm("upgrade", *released_chart("7b5244c", self.image_0_2, old))
-            try:
-                wait_serving(everyone)
-            finally:
-                self.install()
-        wait_serving(healthy)
-        check(uids(NAME) == before, "a change of the operator restarted a pod")

@@ -2,10 +2,7 @@
 """End-to-end tests of the operator on a real Kubernetes.
 
 usage: tests/operator/suite.py --context NAME --image REPOSITORY:TAG [--short] [--at-once N] [--lab PATH] [--s3 URL]
-                               [--old-image REPOSITORY:0.1.0] [--image-0-2 REPOSITORY:0.2.0]
-                               [--image-0-3 REPOSITORY:0.3.0] [--image-0-4 REPOSITORY:0.4.0]
-                               [--image-0-5 REPOSITORY:0.5.0] [--image-0-6 REPOSITORY:0.6.0]
-                               [--image-0-7 REPOSITORY:0.7.0] [--last-image REPOSITORY:TAG]
+                               [--last-image REPOSITORY:TAG] [--image-0-1 REPOSITORY:0.1.0] [--image-0-7 REPOSITORY:TAG]
                                [--set VALUE] [SCENARIO ...]
 
 Use a disposable Kubernetes cluster. The suite changes more than its namespace quorate-tests:
@@ -35,15 +32,10 @@ the example `load` of the operator's crate. Its tag should start with a version.
 --lab      names a program that ends nodes (`PATH node kill|cut|heal|add N`, `PATH down --keep`, `PATH up NODES`) and runs
            commands on them (`PATH exec N ...`); the volumes must be directories of this machine
 --s3       is a server with the bucket `backups` and the keys `test` and `testtest`; without it backups go to a volume
---old-image  has the binaries of release 164a0e3, for the scenario `released`, which first installs the old CRDs
---image-0-2  has the binaries of release 7b5244c, for the scenarios `released`, `release_0_2`, `quotas` and `slow_disk`
---image-0-3  has the binaries of release 939d1c2, for the scenarios `release_0_2` and `quotas`
---image-0-4  has the binaries of release 2bfc105, for the same scenarios
---image-0-5  has the binaries of release 624bad3, for the same scenarios
---image-0-6  has the binaries of release 8f59405, for the same scenarios
---image-0-7  has the binaries of release 6461eb0, for the same scenarios, `operator_rollback` and `compressed_rollback`
---last-image  has the binaries of the last release, for the scenarios `last_release`, `last_operator`,
-              `upgrade_by_helm`, `upgrade_by_manifests`, `release_0_2` and `quotas`
+--last-image  has the binaries of the last release, for the scenarios `last_release`, `last_operator`, `operator_rollback`,
+              `export_rollback`, `upgrade_by_helm` and `upgrade_by_manifests`
+--image-0-1  has the binaries of release 164a0e3, for the scenario `released`, which first installs the old CRDs
+--image-0-7  has the server of release 6461eb0, for the scenario `old_release`
 --set      passes a value to the operator's chart, like `crds.install=false` where the definitions exist
 """
 
@@ -112,11 +104,6 @@ from user_secrets import UserSecretScenarios  # noqa: E402
 FOR_LOAD = {"quotaBytes": "2Gi"}
 
 
-def images_after_0_2(args):
-    """Returns the image of each release after 0.2, oldest first. An image that the options do not name is `None`."""
-    return [args.image_0_3, args.image_0_4, args.image_0_5, args.image_0_6, args.image_0_7, args.last_image]
-
-
 class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
     EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
@@ -129,9 +116,7 @@ class Suite(
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
-        self.old_image, self.last_image = args.old_image, args.last_image
-        self.image_0_2, self.image_0_7 = args.image_0_2, args.image_0_7
-        self.images_after_0_2 = images_after_0_2(args)
+        self.image_0_1, self.image_0_7, self.last_image = args.image_0_1, args.image_0_7, args.last_image
 
     # --- Helpers ---------------------------------------------------------------------------------------------------
 
@@ -760,13 +745,12 @@ class Suite(
 # Each group begins when the previous one has ended.
 GROUPS = [
     ["released"],
-    ["release_0_2"],
     ["last_release"],
     ["last_operator"],
     ["upgrade_by_helm"],
     ["upgrade_by_manifests"],
     ["operator_rollback"],
-    ["compressed_rollback"],
+    ["old_release"],
     ["install"],
     ["create"],
     ["ipv6_only"],
@@ -866,12 +850,7 @@ def main():
     args.add_argument("--at-once", type=int, default=4)
     args.add_argument("--lab")
     args.add_argument("--s3")
-    args.add_argument("--old-image")
-    args.add_argument("--image-0-2")
-    args.add_argument("--image-0-3")
-    args.add_argument("--image-0-4")
-    args.add_argument("--image-0-5")
-    args.add_argument("--image-0-6")
+    args.add_argument("--image-0-1")
     args.add_argument("--image-0-7")
     args.add_argument("--last-image")
     args.add_argument("--set", action="append", default=[], dest="values")
@@ -890,20 +869,15 @@ def main():
     if not args.lab:
         print(f"left out, because they need --lab: {', '.join(NEED_LAB)}")
         chosen = [name for name in chosen if name not in NEED_LAB]
-    if "released" in chosen and not (args.old_image and args.image_0_2):
-        print("left out, because it needs --old-image and --image-0-2: released")
-        chosen = [name for name in chosen if name != "released"]
-    if "release_0_2" in chosen and not (args.image_0_2 and all(images_after_0_2(args))):
-        print("left out, because it needs --image-0-2 to --image-0-7, and --last-image: release_0_2")
-        chosen = [name for name in chosen if name != "release_0_2"]
     for needy, option, image in (
         ("last_release", "--last-image", args.last_image),
         ("last_operator", "--last-image", args.last_image),
         ("export_rollback", "--last-image", args.last_image),
         ("upgrade_by_helm", "--last-image", args.last_image),
         ("upgrade_by_manifests", "--last-image", args.last_image),
-        ("operator_rollback", "--image-0-7", args.image_0_7),
-        ("compressed_rollback", "--image-0-7", args.image_0_7),
+        ("operator_rollback", "--last-image", args.last_image),
+        ("released", "--image-0-1", args.image_0_1),
+        ("old_release", "--image-0-7", args.image_0_7),
     ):
         if needy in chosen and not image:
             print(f"left out, because it needs {option}: {needy}")

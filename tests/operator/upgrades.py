@@ -2,6 +2,8 @@
 
 The charts, CRDs and manifests of that release come from git. Its clusters rely on its defaults wherever they can,
 because a changed default is what would restart a member or lock out a client.
+
+Older releases are not supported. `released` and `old_release` show how the operator protects their clusters, and leads them up.
 """
 
 import contextlib
@@ -20,8 +22,10 @@ from kube import (
     NAMESPACE,
     TOP,
     Failure,
+    annotate,
     apply,
     check,
+    claims,
     cluster,
     conditions,
     get,
@@ -29,6 +33,7 @@ from kube import (
     kubectl,
     patch,
     ready,
+    reported,
     run,
     until,
 )
@@ -36,6 +41,7 @@ from security import (
     AUTH,
     OPERATOR,
     TLS,
+    changes_operator,
     ctl,
     declare,
     helm,
@@ -198,7 +204,72 @@ def check_closed(name: str) -> None:
     refused("only TLS", ctl, name, "--endpoints=http://127.0.0.1:2379", "get", "key")
 
 
+def member_ids(name: str) -> dict[str, str]:
+    return {member["name"]: member["id"] for member in get("qc", name)["status"]["members"]}
+
+
+def check_steps_are_held(name: str, new_image: str) -> None:
+    """Asks a cluster of an old release for two steps that would delete a PVC, and for a roll that would skip releases."""
+    before = processes(name), member_ids(name)
+    verdict = conditions(name)["OldRelease"]
+    check(verdict["status"] == "True" and "`hibernated: true`" in verdict["message"], f"the status lacks the way up: {verdict}")
+
+    patch(name, {"replicas": 2})
+    check("does not remove member 2" in reported(name, "OldRelease"), "the status lacks the held step")
+    patch(name, {"replicas": 3})
+    ready(name)
+
+    annotate(name, "replace-member", member_ids(name)[f"{name}-1"])
+    check("does not remove member 1" in reported(name, "OldRelease"), "the status lacks the held step")
+    kubectl("annotate", "qc", name, "quorate.io/replace-member-")
+    ready(name)
+
+    patch(name, {"image": image_spec(new_image)})
+    check("`hibernated: true`" in reported(name, "SpecRefused"), "the refusal lacks the way up")
+    check((processes(name), member_ids(name)) == before, "a member has restarted, or has been replaced")
+
+
+def check_way_up(suite: Any, name: str) -> None:
+    """Takes a cluster of an old release, with three members, to the suite's image by a full stop."""
+    for key in range(20):
+        ctl(name, "put", f"kept/{key}", f"value {key}")
+    stored = json.loads(ctl(name, "get", "--prefix", "kept/", "--write-out=json"))["kvs"]
+    check(len(stored) == 20, f"the old cluster has {stored}")
+    before = claims(name), member_ids(name)
+    suite.save(name)
+    check_steps_are_held(name, suite.image)
+
+    # The spec has the new image already.
+    patch(name, {"hibernated": True})
+    kubectl("wait", "--for=condition=Hibernated", "--timeout=110s", f"qc/{name}")
+    patch(name, {"hibernated": False})
+    check(ready(name)["version"] == image_spec(suite.image)["tag"], "the members have another version")
+    check("OldRelease" not in conditions(name), "the cluster still counts as old")
+    check((claims(name), member_ids(name)) == before, "a member or a PVC was replaced")
+    for pod in member_ids(name):
+        reply = kubectl("exec", pod, "--", "etcdctl", "get", "--prefix", "kept/", "--write-out=json")
+        check(json.loads(reply)["kvs"] == stored, f"{pod} has {reply}")
+
+    patch(name, {"replicas": 2})
+    check(len(ready(name)["members"]) == 2, "the upgraded cluster does not shrink")
+
+
 class UpgradeScenarios:
+    def old_release(self: Any) -> None:
+        """A cluster of 0.7 is saved, and loses no member. A full stop takes it to this release with all its keys."""
+        self.install()
+        with self.cluster("aged", image=image_spec(self.image_0_7), tls=TLS, auth=AUTH) as name:
+            check_way_up(self, name)
+
+    def released(self: Any) -> None:
+        """The same holds for a cluster of the operator 0.1, which this operator takes over without a restart."""
+        with tempfile.TemporaryDirectory() as old:
+            helm("upgrade", "--install", *released_chart("164a0e3", self.image_0_1, old))
+        with self.cluster("old") as name:
+            changes_operator(name, self.install)
+            check("set tls.mode" in conditions(name)["Secure"]["message"], "the status lacks the next step")
+            check_way_up(self, name)
+
     def upgrade_by_helm(self: Any) -> None:
         """Both charts go from the last release to this one and back. No member restarts, and no client is locked out."""
         with tempfile.TemporaryDirectory() as old, contextlib.ExitStack() as undo:

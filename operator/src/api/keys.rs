@@ -139,8 +139,6 @@ pub(crate) const RELEASE_ANNOTATION: &str = "quorate.io/release";
 /// On a PVC: the settings such as `config.compactWhenFull` that its cluster has on, as JSON. A cluster that adopts the PVC
 /// takes them as its defaults.
 pub(crate) const SWITCHES_ANNOTATION: &str = "quorate.io/config-switches";
-/// On a PVC: its member has last reported a compressed state store, which release 0.7 cannot open.
-pub(crate) const COMPRESSED_ANNOTATION: &str = "quorate.io/compressed";
 /// On a PVC: the lost node that its pod needs, and the time of the loss.
 pub(crate) const LOST_NODE_ANNOTATION: &str = "quorate.io/lost-node";
 /// On a PVC: the first failure to attach or mount its volume since the last mount, as JSON.

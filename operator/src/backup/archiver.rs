@@ -20,7 +20,6 @@ use serde_json::json;
 
 use super::backoff::SecretVersions;
 pub(crate) use super::names::archive_name;
-pub(crate) use super::settings::knows_archives;
 use super::{backoff, job, names, settings};
 use crate::api::keys::{
     ARCHIVER_LABEL, ARCHIVER_PORT, CREDENTIAL_VERSIONS, KEY_VERSION, READ_ONLY_ROOT, SCRATCH,

@@ -378,7 +378,7 @@ fn build(mut settings: PodSettings, store: Store, mut args: Vec<String>) -> JobS
         env.push(pods::variable(REFUSES_KEY_VARIABLE, "true"));
     }
     if target.volume_claim.is_some() && args.first().is_some_and(|command| command == "save") {
-        // A restore Job may have another UID. An older image would refuse a flag, but ignores a variable.
+        // A restore Job may have another UID.
         env.push(pods::variable(READABLE_BY_ALL_VARIABLE, "true"));
     }
     let added = &mut settings.pod_template;
@@ -450,7 +450,7 @@ fn access(target: &Target) -> (Vec<EnvVar>, Option<&str>) {
         _ => &None,
     };
     if secret.is_some() {
-        // A key such as `ENDPOINT` in this Secret is meant for the store. Version 0.1 always assumes that.
+        // A key such as `ENDPOINT` in this Secret is meant for the store.
         set(UNPREFIXED_VARIABLE, "true");
     }
     let name = secret.as_ref().map(|secret| secret.name.as_str());

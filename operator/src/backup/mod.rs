@@ -12,7 +12,7 @@
 //! Kubernetes watches the clock and starts the Jobs, so backups go on while the operator is away.
 //!
 //! ```text
-//! observe  (I/O)   the objects, and the report in each pod's termination message (`outcome`, `legacy`)
+//! observe  (I/O)   the objects, and the report in each pod's termination message (`outcome`)
 //! rules    (pure)  (Observed, now) -> ordered actions (`plan`), and the status
 //! execute  (I/O)   these actions; after a refusal, the rules decide again
 //! ```
@@ -24,7 +24,6 @@ mod execute;
 pub(crate) mod forecast;
 mod health;
 pub(crate) mod job;
-mod legacy;
 mod names;
 mod observe;
 mod observed;
@@ -37,7 +36,7 @@ mod schedule;
 pub(crate) mod settings;
 mod state;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub(crate) mod volume;
 mod window;
 

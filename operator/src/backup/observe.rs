@@ -23,13 +23,13 @@ use tokio::net::TcpStream;
 use super::archiver::credential_secrets;
 use super::backoff::{self, SecretVersions};
 use super::cron::longest_gap_s;
+use super::names;
 use super::observed::{
     Access, ArchiverPod, CronJobs, HeldVolumes, Jobs, Observed, ObservedArchiver, ObservedBackup,
     ObservedCronJob, Run, Surroundings,
 };
 use super::outcome::{self, Outcome};
 use super::state::{ClientService, has_ended, is_inherited};
-use super::{legacy, names};
 use crate::api::keys::{
     ARCHIVER_LABEL, ARCHIVER_PORT, CHECKS_LABEL, COMMON_VERSION, FORECASTS_LABEL, SCHEDULE_LABEL,
     VERIFIES_ARCHIVE_LABEL, VERIFIES_FOR_LABEL, VERIFIES_LABEL, VOLUME_LABEL,
@@ -353,9 +353,7 @@ impl Observer<'_> {
     async fn archiver_pod(&self, pod: Pod) -> ArchiverPod {
         let mut status = status_of(&pod).await;
         let (cause, fault) = match &status {
-            Some(status) => {
-                (None, status.fault.or_else(|| status.problem.as_deref().map(legacy::problem)))
-            }
+            Some(status) => (None, status.fault),
             None => {
                 let exit = outcome::last_exit(&pod).unwrap_or_default();
                 (obstacles::of_pod(self.client, &pod).await.or(exit.message), exit.fault)

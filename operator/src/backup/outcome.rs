@@ -5,7 +5,6 @@ use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod, PodSpec};
 use quorate_proto::jobs::{Fault, KEY_VARIABLE, Report, exit};
 
 use super::job::{self, CONTAINER};
-use super::legacy;
 use crate::api::keys::REQUESTED_BYTES;
 use crate::cluster::inventory::Shortage;
 use crate::cluster::manifests::DATA;
@@ -38,7 +37,6 @@ impl Outcome {
     /// `pods` begins with the oldest. `obstacle` says why the next pod does not start.
     pub(super) fn read(job: &Job, pods: &[Pod], state: JobState, obstacle: Option<String>) -> Self {
         let end = state.end();
-        let location = job::pod(job).and_then(job::subject).unwrap_or_default();
         // A Job whose pods were evicted, or that has passed its deadline, has no last words.
         let of_job = || {
             let suspension = || job_state::condition(job, "Suspended")?.message.clone();
@@ -50,7 +48,7 @@ impl Outcome {
         let has_result =
             |pod: &&Pod| !is_disrupted(pod) || command_exit(pod).is_some_and(has_succeeded);
         let mut attempts = pods.iter().rev().filter(has_result);
-        let mut last = attempts.find_map(|pod| last_words(pod, &location)).unwrap_or_default();
+        let mut last = attempts.find_map(last_words).unwrap_or_default();
         last.message = last.message.map(|text| naming_secret(&text, job::pod(job)));
         let success = pods.iter().filter_map(command_exit).rfind(|exit| has_succeeded(exit));
         Self {
@@ -59,7 +57,7 @@ impl Outcome {
             is_stuck,
             fault: last.fault,
             failure: last.fault.map(|_| last.clone()),
-            success: success.map(|exit| report(exit, &location)),
+            success: success.map(report),
             message: obstacle.or(last.message).or_else(of_job).as_deref().map(one_line),
             state,
         }
@@ -112,15 +110,16 @@ pub(super) fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(CHARS_MAX).collect()
 }
 
-/// Returns the report of a command on `location`. The report has a fault exactly if the exit code is not 0.
-pub(super) fn report(exit: &ContainerStateTerminated, location: &str) -> Report {
+/// Returns the report of a command. The report has a fault exactly if the exit code is not 0.
+///
+/// A command that crashes or refuses its arguments writes no report, and Kubernetes then keeps the end of its logs. A
+/// success without a report proves nothing about the snapshot, so the rules treat it like a success whose pod is gone.
+pub(super) fn report(exit: &ContainerStateTerminated) -> Report {
     let text = exit.message.as_deref();
-    let mut report = match (text.and_then(Report::decode), text) {
-        (Some(report), _) => report,
-        (None, Some(text)) if has_succeeded(exit) => legacy::success(text),
-        (None, Some(text)) => legacy::failure(text, location),
-        (None, None) => Report::default(),
-    };
+    let mut report = text.and_then(Report::decode).unwrap_or_else(|| Report {
+        message: text.filter(|_| !has_succeeded(exit)).map(str::to_owned),
+        ..Report::default()
+    });
     report.fault = (!has_succeeded(exit)).then(|| report.fault.unwrap_or(Fault::Other));
     if report.fault.is_some() {
         report.message.get_or_insert_with(|| format!("exit code {}", exit.exit_code));
@@ -133,8 +132,7 @@ pub(super) fn last_exit(pod: &Pod) -> Option<Report> {
     let status = containers(pod).find(|it| it.name == CONTAINER && !it.ready)?;
     let mut states = [&status.state, &status.last_state].into_iter().flatten();
     let exit = states.find_map(|state| state.terminated.as_ref())?;
-    let location = pod.spec.as_ref().and_then(job::subject).unwrap_or_default();
-    Some(out_of_memory(exit, "it").unwrap_or_else(|| report(exit, &location)))
+    Some(out_of_memory(exit, "it").unwrap_or_else(|| report(exit)))
 }
 
 fn has_succeeded(exit: &ContainerStateTerminated) -> bool {
@@ -148,13 +146,13 @@ fn out_of_memory(exit: &ContainerStateTerminated, subject: &str) -> Option<Repor
     })
 }
 
-fn last_words(pod: &Pod, location: &str) -> Option<Report> {
+fn last_words(pod: &Pod) -> Option<Report> {
     // Only a pod that the kubelet has rejected, or has stopped for exceeding its limits, has this message.
     if let Some(message) = &pod.status.as_ref()?.message {
         return Some(Report::failure(Fault::Other, message));
     }
     let exit = command_exit(pod)?;
-    let mut report = out_of_memory(exit, "the Job").unwrap_or_else(|| report(exit, location));
+    let mut report = out_of_memory(exit, "the Job").unwrap_or_else(|| report(exit));
     // A restore reads the `--result` of its Jobs from here.
     report.message = report.message.or_else(|| exit.message.clone());
     report.message.is_some().then_some(report)

@@ -62,16 +62,6 @@ pub(crate) fn image(cluster: &QuorateCluster) -> Image {
     of_job(cluster, None).image
 }
 
-/// Returns whether an image knows archives, or `None` if its tag names no version.
-pub(crate) fn knows_archives(image: &Image) -> Option<bool> {
-    Some(version(image.tag.as_deref()?)? >= (0, 2))
-}
-
-/// Returns whether an image has version 0.3 or newer, or `None` if its tag names no version.
-pub(crate) fn knows_keys(image: &Image) -> Option<bool> {
-    Some(version(image.tag.as_deref()?)? >= (0, 3))
-}
-
 /// Returns the settings of a restore Job. It chooses the node, the format and the owner of the first member's files.
 pub(super) fn of_restore(cluster: &QuorateCluster, scratch_mib: Option<u64>) -> PodSettings {
     let (job, members) = (of_job(cluster, scratch_mib), inherited(cluster));

@@ -4,7 +4,7 @@ use k8s_openapi::jiff::SignedDuration;
 use kube::{Resource, ResourceExt as _};
 use quorate_proto::jobs::KEY_VARIABLE;
 
-use super::settings::{self, knows_keys};
+use super::settings;
 use crate::api::keys::{ARCHIVE, DELETE, IMAGE, ORIGIN};
 use crate::api::reasons;
 use crate::api::v1alpha1::{BackupStatus, Encryption, QuorateBackup, QuorateCluster, Snapshot};
@@ -148,28 +148,21 @@ pub(super) fn lack_of_service(cluster: &QuorateCluster, service: ClientService) 
 }
 
 /// Returns why the Jobs of a cluster must not write with this key, or without a key.
-///
-/// Each command that gets a key also gets `--encrypt`, at which an older image exits. So this only gives an earlier message.
 pub(super) fn key_obstacle(cluster: &QuorateCluster, key: Option<&Encryption>) -> Option<String> {
-    let (name, image) = (cluster.name_any(), settings::image(cluster));
     let mut variables = cluster.spec.jobs.iter().flat_map(|jobs| &jobs.pod_template.env);
-    match key {
-        Some(_) if knows_keys(&image) == Some(false) => Some(format!(
-            "encryption needs version 0.3; raise the tag {} in image or jobs.image of the cluster {name}",
-            image.tag.unwrap_or_default()
-        )),
-        None if variables.any(|variable| variable.name == KEY_VARIABLE) => Some(format!(
-            "the cluster {name} has {KEY_VARIABLE} in jobs.podTemplate.env; remove it, and name the key in \
-             encryption.secretRef"
-        )),
-        _ => None,
-    }
+    (key.is_none() && variables.any(|variable| variable.name == KEY_VARIABLE)).then(|| {
+        format!(
+            "the cluster {} has {KEY_VARIABLE} in jobs.podTemplate.env; remove it, and name the key in \
+             encryption.secretRef",
+            cluster.name_any()
+        )
+    })
 }
 
-/// Returns why no Job may delete a backup of this cluster. An old image may delete history that another backup needs.
+/// Returns the way up, if the members or the Jobs of this cluster have a release that the operator does not support.
 ///
 /// Only the cluster's reconcile knows the release behind a tag. Until it has seen the present spec, an old tag counts too.
-pub(super) fn deletion_obstacle(cluster: &QuorateCluster) -> Option<String> {
+pub(super) fn old_release(cluster: &QuorateCluster) -> Option<String> {
     let name = cluster.name_any();
     let mut conditions = cluster.status.iter().flat_map(|status| &status.conditions);
     match conditions.find(|found| found.type_ == reasons::OLD_RELEASE) {

@@ -4,7 +4,7 @@
 //! Certificate, which the operator may not watch. The [Secrets of users](crate::user_secrets) have a poller of their
 //! own. A monitor only triggers a reconcile with fresh reads, so no step relies on the monitor's observations.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -37,8 +37,6 @@ type Versions = Vec<(String, Option<String>)>;
 pub(crate) struct Idle {
     pub(crate) clients: Members,
     pub(crate) statuses: BTreeMap<Ordinal, StatusResponse>,
-    /// The members whose state store is compressed, which a reconcile notes on their PVCs.
-    pub(crate) compressed: BTreeSet<Ordinal>,
     pub(crate) members: Vec<Member>,
     pub(crate) slow_disks: BTreeMap<Ordinal, DiskRating>,
     /// The auth revision before the operator compared the users, if it keeps them.
@@ -131,13 +129,11 @@ impl Idle {
         let mut live_bytes_max = None;
         for (ordinal, before) in &self.statuses {
             let client = last.insert(self.clients.get(ordinal)?.as_ref().ok()?);
-            let MemberReply { status, is_compressed, live_bytes, .. } =
-                client.status_reply().await.ok()?;
+            let MemberReply { status, live_bytes, .. } = client.status_reply().await.ok()?;
             applied.push(status.raft_applied_index);
             live_bytes_max = live_bytes_max.max(live_bytes);
             let rating = client.clone().slow_disk().await;
-            let has_same_disk = rating.as_ref() == self.slow_disks.get(ordinal)
-                && is_compressed == self.compressed.contains(ordinal);
+            let has_same_disk = rating.as_ref() == self.slow_disks.get(ordinal);
             if !is_similar(before, &status) || !has_same_disk {
                 return Some(false);
             }

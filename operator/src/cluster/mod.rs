@@ -22,7 +22,6 @@
 mod apply;
 pub(crate) mod backend_quota;
 mod children;
-mod compression;
 pub(crate) mod decide;
 pub(crate) mod desired;
 mod execute;
@@ -40,6 +39,8 @@ pub(crate) mod sizing;
 mod state;
 pub(crate) mod status;
 mod switches;
+#[cfg(test)]
+mod tests;
 mod topology;
 mod volume_failure;
 
@@ -128,7 +129,7 @@ async fn run_phases(
     // Secure: the ports complete the template of the next pod, which tells whether a roll is due.
     security.renew(context, &subject, &seen).await;
     observe::port_gates(client, &subject, security.switches, &members, &mut seen).await?;
-    subject.cluster = security.choose_ports(context, &subject, &seen);
+    subject.cluster = security.choose_ports(&subject, &seen);
     let subject = &subject;
     observe::releases::add(subject, &context.member_image, &mut seen);
     observe::connections_and_disks(subject, security.switches, &members, &mut seen).await;

@@ -72,8 +72,6 @@ pub(crate) enum JobRelease {
 pub(crate) struct Stores {
     /// The release of each responding member, if it has told that.
     pub(crate) releases: BTreeMap<Ordinal, Option<Version>>,
-    /// The responding members whose state store is compressed.
-    pub(crate) compressed: BTreeSet<Ordinal>,
     /// The responding members whose release does not read the file with the quota.
     pub(crate) without_quota_file: BTreeSet<Ordinal>,
     /// The bytes that no compaction can free, for the responding members that report them.

@@ -58,8 +58,12 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
 /// The Job of an image before 0.9 completes without a quorum. Only `--member` asks for such a copy.
 fn check_current(backup: &QuorateBackup) -> Result<()> {
     if backup.status().possibly_stale == Some(true) && backup.spec.member.is_none() {
+        let remedy = match backup.status().revision {
+            Some(_) => "save another once the cluster has a quorum",
+            None => "its Job has left no report, because its pod is gone or its image is too old",
+        };
         return fail(format!(
-            "the backup {} is kept, but may lack acknowledged writes; save another once the cluster has a quorum",
+            "the backup {} is kept, but may lack acknowledged writes; {remedy}",
             backup.name()
         ));
     }

@@ -8,9 +8,6 @@ pub(crate) enum Error {
     /// A cause and its remedy.
     #[error("{0}")]
     Failed(String),
-    /// The image of a Job lacks a command.
-    #[error("{0}")]
-    OldImage(String),
 }
 
 impl Error {
@@ -21,7 +18,7 @@ impl Error {
 
     /// Puts the failed action before the cause.
     pub(super) fn within(mut self, action: &str) -> Self {
-        let (Self::Kubectl(text) | Self::Failed(text) | Self::OldImage(text)) = &mut self;
+        let (Self::Kubectl(text) | Self::Failed(text)) = &mut self;
         *text = format!("{action}: {text}");
         self
     }

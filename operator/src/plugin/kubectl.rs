@@ -164,7 +164,7 @@ impl Kubectl {
     }
 
     pub(crate) fn list_json(&self, kind: &str, selector: &str) -> Result<Vec<Value>> {
-        // The operator of release 0.2 has no CRD for quotas.
+        // The operator also runs without the CRD for quotas.
         let may_be_unknown = kind == QuorateQuota::RESOURCE;
         match self.run(&["get", kind, &format!("--selector={selector}"), "--output=json"]) {
             Err(Error::Kubectl(error)) if may_be_unknown && is_unknown_kind(&error) => Ok(vec![]),

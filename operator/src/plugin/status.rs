@@ -369,7 +369,7 @@ fn schedules(schedules: &[QuorateBackupSchedule], now: Timestamp) -> Vec<Row> {
         let archive = status.continuous.clone().unwrap_or_default();
         let mut text = format!("{name} at \"{}\"", schedule.spec.schedule);
         let suspended = schedule.spec.suspend.then_some("suspended");
-        // `status.message` may be shortened. An operator before 0.7 leaves its remarks out of the condition.
+        // `status.message` may be shortened.
         let full = Some(schedule.message("Degraded")).filter(|text| !text.is_empty());
         let problem = full.or(status.message.as_deref()).or(archive.problem.as_deref());
         text.extend(suspended.into_iter().chain(problem).map(|remark| format!("; {remark}")));

@@ -36,7 +36,7 @@ const WITH_IO: &[&[&str]] = &[
 const WITHOUT_IO: &[&[&str]] = &[
     &["backup/rules", "backup/rules/"],
     &["backup/archiver", "backup/health", "backup/observed", "backup/plan", "backup/window"],
-    &["backup/cron", "backup/legacy", "backup/names", "backup/outcome"],
+    &["backup/cron", "backup/names", "backup/outcome"],
     &[
         "cluster/apply/departures",
         "cluster/apply/edits/rules",
@@ -46,7 +46,6 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/backend_quota",
         "cluster/backend_quota/",
         "cluster/children",
-        "cluster/compression",
         "cluster/decide",
         "cluster/decide/",
         "cluster/manifests",

@@ -20,7 +20,7 @@ pub(crate) struct Bootstrap {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) from_backup: Option<FromBackup>,
     /// Starts a new cluster from the newest backup of its namespace and name, and empty only if there is none. A cluster
-    /// that has started only checks it, see `status.forecast`. Needs version 0.4 in `image`.
+    /// that has started only checks it, see `status.forecast`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) from_newest: Option<FromNewest>,
 }
@@ -224,8 +224,7 @@ pub(crate) enum ForecastReason {
     MissingBackup,
     InDoubt,
     CheckFailed,
-    OldImage,
-    /// Also stands for any reason of a later version.
+    /// Also stands for any reason of another release.
     #[default]
     #[serde(other)]
     NotChecked,

@@ -193,12 +193,11 @@ pub(crate) struct Config {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) quota_bytes: Option<Quantity>,
     pub(crate) auto_compaction: AutoCompaction,
-    /// Near the quota, compacts history that `autoCompaction` would still keep, so that writes go on. Needs version 0.8
-    /// in `image`. Default: true for a new cluster; an existing cluster keeps what it has.
+    /// Near the quota, compacts history that `autoCompaction` would still keep, so that writes go on.
+    /// Default: true for a new cluster; an existing cluster keeps what it has.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) compact_when_full: Option<bool>,
-    /// Compresses large values on the members' disks. Needs version 0.8 in `image`, and a defragmentation without it before
-    /// the image goes back to 0.7. Default: as for `compactWhenFull`.
+    /// Compresses large values on the members' disks. Default: as for `compactWhenFull`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) compress: Option<bool>,
     /// Accepted as in etcd, without effect. A lagging member catches up from the leader's WAL, or else gets a state snapshot.

@@ -171,7 +171,7 @@ pub(crate) struct ArchiveStatus {
     pub(crate) observed: Option<Time>,
     /// The problem of the archiver, and what to do.
     pub(crate) problem: Option<String>,
-    /// Number of corrupt or missing objects that verifications have recorded. Absent with an archiver of version 0.2.
+    /// Number of corrupt or missing objects that verifications have recorded.
     pub(crate) defects: Option<i64>,
     /// Total length of the gaps, each rounded up.
     pub(crate) gap_seconds: Option<i64>,

@@ -3,7 +3,6 @@
 //! A failure here only becomes a problem in the status, so that the schedule's snapshots go on.
 
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::api::core::v1::{EnvVar, PodSpec};
 use kube::ResourceExt as _;
 use quorate_proto::jobs::{ArchiverStatus, Fault};
@@ -11,19 +10,20 @@ use serde_json::json;
 
 use super::draft::{Draft, PATIENCE_S};
 use crate::api::keys::{ARCHIVER_LABEL, ARCHIVER_PORT, KEY_VERSION, READ_ONLY_ROOT};
-use crate::api::v1alpha1::{Image, QuorateCluster};
+use crate::api::v1alpha1::QuorateCluster;
 use crate::backup::archiver::{Form, deployment, pod_annotation};
 use crate::backup::job::runs;
 use crate::backup::observed::{Access, ArchiverPod, Restart, Surroundings};
 use crate::backup::plan::{Action, Answer};
-use crate::backup::settings::{self, knows_archives};
 use crate::backup::state::settings_error;
 use crate::backup::window::{self, Gap, Observation};
-use crate::backup::{job, names};
+use crate::backup::{job, names, settings};
 use crate::owners::{belongs_to, is_orphan, to_apply};
 
 /// The beginnings of the variables that choose the server of a bucket.
 const STORE_VARIABLES: [&str; 3] = ["AWS_", "AZURE_", "GOOGLE_"];
+const EXCLUSIVE_VOLUME: &str = "an archiver would lock the Jobs out of a ReadWriteOncePod volume, so only snapshots are \
+    saved; use another PVC or a bucket";
 
 /// The text of a request that has failed.
 type Failure = String;
@@ -88,12 +88,7 @@ pub(super) fn keep(
     }
     new.verification.take_if(|_| schedule.spec.verify.is_none());
     draft.status.continuous = Some(new);
-
-    // Version 0.1 refuses `--archive`. If the tag names no version, the image first has to run an archiver.
-    let image = cluster.map(settings::image).unwrap_or_default();
-    let saves = draft.observed.cron_jobs.saves.as_ref();
-    let has_proof = has_answered || saves.is_some_and(|it| saves_bases_with(&it.object, &image));
-    knows_archives(&image).unwrap_or(has_proof).then_some(location)
+    Some(location)
 }
 
 /// Adds the problem of the archiver to the findings.
@@ -110,11 +105,6 @@ pub(super) fn report(draft: &mut Draft) {
     if archive.to.is_none() {
         draft.health.wait("ArchiverStarting", "the archive has no restorable second yet");
     }
-}
-
-fn saves_bases_with(saves: &CronJob, image: &Image) -> bool {
-    let pod = saves.spec.job_template.spec.as_ref().and_then(|job| job.template.spec.as_ref());
-    pod.is_some_and(|pod| job::flag(pod, job::ARCHIVE_FLAG).is_some() && runs(pod, image))
 }
 
 fn run(
@@ -136,8 +126,8 @@ fn run(
     let Some(cluster) = cluster.filter(|_| is_desired) else { return stop(draft, None) };
     let Surroundings { access, key_version, credentials, pod, must_await_turn } =
         draft.observed.archiver.surroundings.as_ref()?;
-    if let Some(problem) = obstacle(cluster, *access) {
-        return stop(draft, Some(problem));
+    if *access == Access::OnePod {
+        return stop(draft, Some(EXCLUSIVE_VOLUME.to_owned()));
     }
     draft.holds_volume = *access == Access::OneNode;
 
@@ -235,24 +225,6 @@ fn apply(
     }
 }
 
-/// Returns why a cluster can have no archiver.
-fn obstacle(cluster: &QuorateCluster, access: Access) -> Option<String> {
-    let image = settings::image(cluster);
-    if knows_archives(&image) == Some(false) {
-        return Some(format!(
-            "continuous backups need version 0.2, so only snapshots are saved; raise the tag {} in image or \
-             jobs.image of the cluster {}",
-            image.tag.unwrap_or_default(),
-            cluster.name_any()
-        ));
-    }
-    (access == Access::OnePod).then(|| {
-        "an archiver would lock the Jobs out of a ReadWriteOncePod volume, so only snapshots are saved; use another \
-         PVC or a bucket"
-            .to_owned()
-    })
-}
-
 /// Returns whether a policy may have refused a writable root file system, or has made it read-only.
 ///
 /// The author of a policy chooses its message, so every refusal of the pod counts.
@@ -331,11 +303,11 @@ mod tests {
             fault: None,
         };
 
-        let found = built("0.4.0", bucket("https://a"));
-        let upgraded = built("0.5.0", bucket("https://a"));
+        let found = built("0.8.0", bucket("https://a"));
+        let upgraded = built("0.9.0", bucket("https://a"));
         assert!(can_wait(&found, &upgraded, Some(&pod)));
         assert!(!can_wait(&found, &upgraded, None), "the change may mend a broken archiver");
-        assert!(!can_wait(&found, &built("0.4.0", bucket("https://b")), Some(&pod)));
-        assert!(!can_wait(&built("0.4.0", volume("a")), &built("0.4.0", volume("b")), Some(&pod)));
+        assert!(!can_wait(&found, &built("0.8.0", bucket("https://b")), Some(&pod)));
+        assert!(!can_wait(&built("0.8.0", volume("a")), &built("0.8.0", volume("b")), Some(&pod)));
     }
 }

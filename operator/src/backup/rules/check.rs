@@ -1,11 +1,10 @@
 //! Finds out whether a schedule can reach its target, long before its first run.
 //!
-//! Only a pod has the credentials. So a Job asks for a snapshot that does not exist, which every image can do and which
-//! writes nothing. With [`CHECKS_TARGET_VARIABLE`], the Job succeeds if the target responds that the snapshot is missing.
-//! Images up to 0.4 ignore the variable and fail, so their fault must tell a missing snapshot from a missing bucket.
+//! Only a pod has the credentials. So a Job asks for a snapshot that does not exist, which writes nothing. With
+//! [`CHECKS_TARGET_VARIABLE`], the Job succeeds if the target responds that the snapshot is missing.
 
 use kube::ResourceExt as _;
-use quorate_proto::jobs::{CHECKS_TARGET_VARIABLE, Fault};
+use quorate_proto::jobs::CHECKS_TARGET_VARIABLE;
 use serde_json::json;
 
 use super::draft::Draft;
@@ -14,7 +13,7 @@ use crate::api::v1alpha1::{QuorateBackup, QuorateCluster, TargetCheck};
 use crate::backup::job;
 use crate::backup::observed::Run;
 use crate::backup::plan::Action;
-use crate::backup::state::{has_ended, is_saved};
+use crate::backup::state::{has_ended, is_saved, old_release};
 use crate::job_state::{End, JobFailure, NODE_PATIENCE};
 use crate::owners::{belongs_to, owned_by, uncontrolled_job};
 use crate::values::hash;
@@ -26,6 +25,11 @@ const RETRY_S: i32 = 60;
 
 /// Starts the check, or reports its result. `backups` begins with the newest.
 pub(super) fn keep(draft: &mut Draft, cluster: &QuorateCluster, backups: &[&QuorateBackup]) {
+    // An unsupported image may fail the check with a good target, and that must not hold up the first backup.
+    if old_release(cluster).is_some() {
+        draft.status.target_check = None;
+        return;
+    }
     let check = advance(draft, cluster, backups.iter().copied().find(|it| has_ended(it)));
     let problem = check.problem.as_ref().map(|it| format!("the target cannot be used: {it}"));
     draft.health.fail("TargetFails", problem);
@@ -70,8 +74,7 @@ fn advance(
         return TargetCheck { problem: start(draft, cluster, &name).or(old.problem), ..old };
     };
     // The pod reports its end before the Job does, and may be gone afterwards.
-    let has_succeeded = outcome.success.is_some() || outcome.end == Some(End::Complete);
-    let passed = has_succeeded || outcome.fault == Some(Fault::MissingSnapshot);
+    let passed = outcome.success.is_some() || outcome.end == Some(End::Complete);
     // An eviction says nothing about the target, so the next check starts at once. A check only reads.
     let failure = outcome.end.and(outcome.state.failure);
     if passed || outcome.state.never_ends() || failure == Some(JobFailure::Disruption) {

@@ -204,7 +204,7 @@ pub(super) fn start_first(
     let is_wanted = schedule.spec.immediate == Some(true)
         && have_all_failed
         && failed.is_none_or(|failed| is_retry_due(draft, cluster, failed));
-    let can_succeed = draft.status.target_check.as_ref().is_some_and(|check| check.passed)
+    let can_succeed = draft.status.target_check.as_ref().is_none_or(|check| check.passed)
         && observed.service == ClientService::Own
         && lack_of_quorum(cluster).or_else(|| settings_error(cluster)).is_none();
     let owner = observed.cron_jobs.saves.as_ref().map(|found| &found.object);

@@ -26,9 +26,8 @@ use crate::api::v1alpha1::{FormerCluster, QuorateBackup, QuorateCluster, Store};
 use crate::backup::observed::Run;
 use crate::backup::outcome::{Outcome, one_line};
 use crate::backup::plan::Action;
-use crate::backup::settings::{self, knows_keys};
 use crate::backup::state::{
-    archive, deletion_obstacle, has_ended, is_deleting, is_saved, is_unwanted, location,
+    archive, has_ended, is_deleting, is_saved, is_unwanted, location, old_release,
 };
 use crate::backup::{backoff, job, names};
 use crate::job_state::{End, end_of};
@@ -244,7 +243,8 @@ impl Pruner<'_, '_> {
 
     /// Starts the Job that deletes a snapshot, or returns why it cannot start.
     fn start(&mut self, backup: &QuorateBackup) -> Option<String> {
-        if let Some(obstacle) = deletion_obstacle(self.cluster) {
+        // An old image may delete history that another backup needs.
+        if let Some(obstacle) = old_release(self.cluster) {
             return Some(obstacle);
         }
         let archive = archive(backup)
@@ -267,17 +267,12 @@ impl Pruner<'_, '_> {
 
     /// Returns the Job that deletes a snapshot. The command itself spares the chunks that the other bases need.
     fn deleting(&self, backup: &QuorateBackup, archive: Option<&String>) -> JobSpec {
-        let (image, mut args) = (settings::image(self.cluster), job::delete(location(backup)));
+        let mut args = job::delete(location(backup));
         let Some(archive) = archive else {
             // This needs no key, so it also works after the key's Secret is gone.
             return job::running(self.cluster, Store::plain(&backup.spec.target), args, 0);
         };
-        // An archiver that counts defects proves version 0.3 if the image's tag names no version.
-        let counts_defects =
-            self.draft.status.continuous.as_ref().is_some_and(|it| it.defects.is_some());
-        if knows_keys(&image).unwrap_or(counts_defects || backup.store().encryption.is_some()) {
-            args.push(job::result_flag());
-        }
+        args.push(job::result_flag());
         // The command downloads and checks the next base.
         let mut job = job::running(self.cluster, backup.store(), args, 2);
         job::add_archive(&mut job, Some(archive));

@@ -208,7 +208,7 @@ fn failure(Run { job, outcome }: &Run) -> String {
     }
 }
 
-/// An archiver of version 0.2 counts no defects, and a stopped one counts no new ones. So a verification counts too.
+/// A stopped archiver counts no new defects, so a verification counts too.
 pub(in crate::backup) fn defects(archive: &ArchiveStatus) -> i64 {
     let problem = archive.verification.as_ref().and_then(|it| it.problem.as_ref());
     let is_defective = problem.is_some_and(|problem| problem.starts_with(DEFECTS));

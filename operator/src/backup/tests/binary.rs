@@ -28,7 +28,7 @@ impl Pod {
         command
     }
 
-    /// Runs `quorate snapshot`. The reader gets no location, so only a report can tell it about a missing snapshot.
+    /// Runs `quorate snapshot`.
     fn run(&self, args: &str) -> Report {
         let file = self.directory.path().join("log");
         std::fs::write(&file, "").unwrap();
@@ -38,10 +38,11 @@ impl Pod {
         let message = std::fs::read_to_string(file).unwrap();
         assert!(Report::decode(&message).is_some(), "`{args}` wrote {message:?}");
         let exit_code = status.unwrap().code().unwrap();
-        outcome::report(
-            &ContainerStateTerminated { exit_code, message: Some(message), ..Default::default() },
-            "",
-        )
+        outcome::report(&ContainerStateTerminated {
+            exit_code,
+            message: Some(message),
+            ..Default::default()
+        })
     }
 }
 

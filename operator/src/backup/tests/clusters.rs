@@ -205,7 +205,7 @@ async fn first_backup_succeeds_once_for_each_cluster() {
     };
     assert!(saves().is_empty(), "the check of the target comes first");
     site.kube.delete("services", "demo");
-    site.check("NoSuchKey").await;
+    site.check(None).await;
     assert!(saves().is_empty(), "the Service comes first");
     site.kube.create("services", super::orphaned_service());
     site.settle().await;
@@ -213,7 +213,7 @@ async fn first_backup_succeeds_once_for_each_cluster() {
     site.end(&failed, 1, "no member has answered").await;
     let set_start = |time| site.kube.patch(BACKUPS, &failed, json!({"status": {"started": time}}));
     set_start(json!(k8s_openapi::jiff::Timestamp::now()));
-    site.check("NoSuchKey").await;
+    site.check(None).await;
     assert_eq!(saves().len(), 1, "a pause follows a failure");
     set_start(json!(super::LONG_AGO));
     site.kube.delete("jobs", &failed);
@@ -226,7 +226,7 @@ async fn first_backup_succeeds_once_for_each_cluster() {
     site.settle().await;
     assert!(saves().is_empty() && site.status()["lastSuccess"].is_string());
     site.replace_cluster("2").await;
-    site.check("NoSuchKey").await;
+    site.check(None).await;
     assert_eq!(saves().len(), 1);
 }
 
@@ -258,23 +258,14 @@ async fn failed_verification_is_reported() {
 }
 
 #[tokio::test]
-async fn only_capable_images_use_an_archive() {
+async fn backup_without_a_report_counts_as_possibly_stale() {
     let site = Site::new(json!({})).await;
-    site.save("old").await;
-    for (tag, archives, saves_bases) in
-        [("0.2.0", true, true), ("other", true, false), ("0.1.0", false, false)]
-    {
-        site.change(CLUSTERS, json!({"image": {"tag": tag}})).await;
-        assert_eq!(site.archiver().is_object(), archives, "{tag}");
-        assert_eq!(
-            site.cron_pod("nightly").to_string().contains("--archive"),
-            saves_bases,
-            "{tag}"
-        );
-    }
-    assert_says(&site.message(), "continuous backups need version 0.2");
-    site.save("new").await;
-    assert!(site.job_pod("old-delete").is_null());
+    site.save("reported").await;
+    site.start("nightly", "silent");
+    site.end("silent", 0, r#"{"revision": 9, "size": "1 MB"}"#).await;
+    let status = &site.kube.get(BACKUPS, "silent")["status"];
+    assert_eq!([&status["phase"], &status["possiblyStale"]], [&json!("Complete"), &json!(true)]);
+    assert!(site.deletions().is_empty(), "such a backup displaces no current one");
 }
 
 #[tokio::test]
@@ -290,6 +281,16 @@ async fn old_image_saves_backups_but_deletes_none_until_its_upgrade() {
     site.change(CLUSTERS, json!({"jobs": null})).await;
     site.end("old-delete", 0, "{}").await;
     assert!(site.status()["message"].is_null());
+}
+
+#[tokio::test]
+async fn old_image_saves_its_first_backup_without_a_check() {
+    let site = Site::new(json!({"continuous": null})).await;
+    site.change(CLUSTERS, json!({"image": {"tag": "0.4.0"}})).await;
+    site.change(SCHEDULES, json!({"immediate": true})).await;
+    assert_eq!(site.ready(), json!(["True", "Scheduled"]));
+    let is_save = |job: &Value| job["metadata"]["labels"][SCHEDULE_LABEL] == "nightly";
+    assert!(site.kube.list("jobs").iter().any(is_save));
 }
 
 #[tokio::test]

@@ -15,6 +15,8 @@ struct State {
     /// By plural and name.
     objects: BTreeMap<(String, String), Value>,
     created: i64,
+    /// A reconcile of a cluster reads its certificates. A reconcile of a backup must see no Secret.
+    shows_secrets: bool,
     /// A policy refuses each apply that has this text.
     forbidden: Option<&'static str>,
     /// A quota refuses to create an object with this name.
@@ -24,10 +26,20 @@ struct State {
 }
 
 #[derive(Clone, Default)]
-pub(super) struct Kubernetes(Arc<Mutex<State>>);
+pub(crate) struct Kubernetes(Arc<Mutex<State>>);
 
 impl Kubernetes {
-    pub(super) fn client(&self) -> Client {
+    /// Returns a server with recorded objects, for the reconciles of a cluster.
+    pub(crate) fn with(objects: impl Iterator<Item = Value>) -> Self {
+        let entry = |object: Value| {
+            let plural = format!("{}s", object["kind"].as_str().unwrap().to_lowercase());
+            ((plural, object["metadata"]["name"].as_str().unwrap().to_owned()), object)
+        };
+        let objects = objects.map(entry).collect();
+        Self(Arc::new(Mutex::new(State { objects, shows_secrets: true, ..State::default() })))
+    }
+
+    pub(crate) fn client(&self) -> Client {
         let server = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
             let server = server.clone();
@@ -62,7 +74,7 @@ impl Kubernetes {
         let (plural, name) = (path.next().unwrap(), path.next());
         let query = request.uri.query().unwrap_or_default();
         let found = name.map(|name| self.get(plural, name)).unwrap_or_default();
-        if plural == "secrets" {
+        if plural == "secrets" && !self.0.lock().unwrap().shows_secrets {
             let wants_table = request.headers["accept"].to_str().unwrap().contains("as=Table");
             assert!(wants_table && query == "includeObject=None", "the operator reads a Secret");
         }
@@ -84,7 +96,7 @@ impl Kubernetes {
             (&Method::DELETE, Some(name)) => self.delete(plural, name),
             (_, Some(_)) if found.is_null() => self.create(plural, body),
             (_, name) => {
-                if query.contains("fieldManager") {
+                if request.headers["content-type"] == "application/apply-patch+yaml" {
                     self.patch(plural, name.unwrap(), json!({"spec": null}));
                 }
                 self.patch(plural, name.unwrap(), body)
@@ -118,12 +130,12 @@ impl Kubernetes {
     }
 
     /// Returns null for a missing object.
-    pub(super) fn get(&self, plural: &str, name: &str) -> Value {
+    pub(crate) fn get(&self, plural: &str, name: &str) -> Value {
         let key = (plural.to_owned(), name.to_owned());
         self.0.lock().unwrap().objects.get(&key).cloned().unwrap_or_default()
     }
 
-    pub(super) fn list(&self, plural: &str) -> Vec<Value> {
+    pub(crate) fn list(&self, plural: &str) -> Vec<Value> {
         let state = self.0.lock().unwrap();
         state.objects.iter().filter(|(key, _)| key.0 == plural).map(|(_, it)| it.clone()).collect()
     }
@@ -158,7 +170,7 @@ impl Kubernetes {
         stored
     }
 
-    pub(super) fn patch(&self, plural: &str, name: &str, patch: Value) -> Value {
+    pub(crate) fn patch(&self, plural: &str, name: &str, patch: Value) -> Value {
         let mut state = self.0.lock().unwrap();
         let object = state.objects.get_mut(&(plural.to_owned(), name.to_owned())).unwrap();
         merge(object, patch);
@@ -166,7 +178,7 @@ impl Kubernetes {
     }
 
     /// Deletes an object with its dependents.
-    pub(super) fn delete(&self, plural: &str, name: &str) -> Value {
+    pub(crate) fn delete(&self, plural: &str, name: &str) -> Value {
         let objects = &mut self.0.lock().unwrap().objects;
         let Some(object) = objects.remove(&(plural.to_owned(), name.to_owned())) else {
             return Value::Null;

@@ -4,7 +4,7 @@ mod backoff;
 mod binary;
 mod clusters;
 mod guards;
-mod kubernetes;
+pub(crate) mod kubernetes;
 mod lost_pods;
 mod model;
 pub(super) mod objects;
@@ -14,6 +14,7 @@ mod status;
 use std::sync::Arc;
 
 use kube::runtime::events::{Recorder, Reporter};
+use quorate_proto::jobs::{Fault, Report, Warning, WarningKind};
 use serde_json::{Value, json};
 
 use self::kubernetes::Kubernetes;
@@ -25,7 +26,7 @@ use crate::context::Context;
 const SCHEDULES: &str = "quoratebackupschedules";
 const BACKUPS: &str = "quoratebackups";
 const CLUSTERS: &str = "quorateclusters";
-const SAVED: &str = r#"{"revision": 7, "size": "1 MB"}"#;
+const SAVED: &str = r#"{"report": 1, "revision": 7, "size": "1 MB"}"#;
 const LONG_AGO: &str = "2020-01-01T00:00:00Z";
 
 /// The cluster `demo` with the schedule `nightly`, which has an archive and keeps one backup.
@@ -64,6 +65,12 @@ fn variable(pod: &Value, name: &str) -> Value {
 /// Returns the Secret from which a pod takes its key.
 fn key_secret(pod: &Value) -> Value {
     variable(pod, "QUORATE_BACKUP_KEY")["valueFrom"]["secretKeyRef"]["name"].clone()
+}
+
+/// Returns the termination message of a command that has succeeded with a warning.
+fn warned(mut report: Report, warning: Warning) -> String {
+    report.warnings.push(warning);
+    report.encode()
 }
 
 #[track_caller]
@@ -149,13 +156,13 @@ impl Site {
         self.end(name, 0, SAVED).await;
     }
 
-    /// Ends the check of the target with this answer of the store, in the words of version 0.3.
-    async fn check(&self, answer: &str) -> Value {
+    /// Ends the check of the target, which passes unless the store has this error. Returns the Job.
+    async fn check(&self, error: Option<&str>) -> Value {
         let is_check = |job: &Value| job["metadata"]["labels"][CHECKS_LABEL] == "nightly";
         let job = self.kube.list("jobs").into_iter().find(is_check).unwrap();
-        let file = container(&job["spec"]["template"])["args"][2].as_str().unwrap();
-        let error = format!("error: cannot download {file}: {answer}");
-        self.end(job["metadata"]["name"].as_str().unwrap(), 1, &error).await;
+        let report = error.map(|error| Report::failure(Fault::Other, error)).unwrap_or_default();
+        let name = job["metadata"]["name"].as_str().unwrap();
+        self.end(name, error.is_some().into(), &report.encode()).await;
         job
     }
 
@@ -233,14 +240,14 @@ async fn no_cron_job_can_take_a_job_of_the_operator_for_its_own() {
 async fn missing_bucket_denies_ready_until_it_exists() {
     let site = Site::new(json!({"continuous": null})).await;
     assert_eq!(site.ready(), json!(["False", "CheckingTarget"]));
-    let job = site.check("404 Not Found: NoSuchBucket").await;
+    let job = site.check(Some("404 Not Found: NoSuchBucket")).await;
     // Kubernetes deletes the failed Job, and the cause stays during the next check.
     site.kube.delete("jobs", job["metadata"]["name"].as_str().unwrap());
     site.settle().await;
     assert_eq!(site.ready(), json!(["False", "TargetFails"]));
     assert_says(&site.status()["conditions"][0]["message"], "NoSuchBucket");
 
-    site.check("404 Not Found: NoSuchKey").await;
+    site.check(None).await;
     assert_eq!(site.ready(), json!(["True", "Scheduled"]));
     assert!(site.kube.list("jobs").is_empty() && site.status()["message"].is_null());
     site.change(SCHEDULES, json!({"target": {"s3": {"bucket": "other"}}})).await;
@@ -264,7 +271,7 @@ async fn failed_backup_degrades_and_repeats_the_check() {
     assert_eq!(site.ready(), json!(["True", "Scheduled"]));
     site.start("nightly", "bad");
     site.end("bad", 1, "timeout").await;
-    site.check("NoSuchKey").await;
+    site.check(None).await;
     assert_eq!(site.ready(), json!(["True", "Scheduled"]));
     assert_says(&site.status()["conditions"][1]["message"], "the backup bad failed: timeout");
 }
@@ -279,8 +286,7 @@ async fn defective_archive_leaves_the_snapshot_verified() {
     site.start("nightly-verify", "snapshot");
     site.start("nightly-verify-all", "archive");
     site.end("snapshot", 0, "").await;
-    let defects = "chunks/7 is corrupt\n".repeat(40);
-    site.end("archive", 1, &format!("{defects}error: the lines above name its defects")).await;
+    site.end("archive", 1, &Report::failure(Fault::Defects, "chunks/7 is corrupt").encode()).await;
     site.kube.delete("jobs", "archive");
     site.settle().await;
     let status = site.status();
@@ -367,34 +373,19 @@ async fn archive_loses_one_base_at_a_time() {
     assert!(site.job_pod("b-delete").is_null());
     let resources = container(&site.job_pod("a-delete"))["resources"].clone();
     assert_eq!(resources["requests"]["ephemeral-storage"], "128Mi", "space for two snapshots");
-    site.end("a-delete", 0, r#"{"warning": "the base b is corrupt"}"#).await;
+    let warning = Warning::new(WarningKind::Other, "the base b is corrupt");
+    site.end("a-delete", 0, &warned(Report::default(), warning)).await;
     assert_says(&site.message(), "a warns: the base b is corrupt");
     site.end("b-delete", 0, "{}").await;
     assert!(site.status()["message"].is_null());
 }
 
 #[tokio::test]
-async fn only_new_images_get_a_result_file() {
-    for (tag, expected) in [("0.8.0", true), ("latest", false)] {
-        let site = Site::new(json!({})).await;
-        site.save("old").await;
-        site.start("nightly", "new");
-        site.change(CLUSTERS, json!({"image": {"tag": tag}})).await;
-        site.end("new", 0, SAVED).await;
-        assert_eq!(
-            has_arg(&site.job_pod("old-delete"), "--result=/dev/termination-log"),
-            expected,
-            "{tag}"
-        );
-    }
-}
-
-#[tokio::test]
 async fn long_warning_of_a_save_is_shown() {
     let site = Site::new(json!({})).await;
     site.start("nightly", "first");
-    let result = json!({"revision": 7, "size": "1 MB", "warning": "cannot merge ".repeat(99)});
-    site.end("first", 0, &result.to_string()).await;
+    let warning = Warning::new(WarningKind::Other, "cannot merge ".repeat(99));
+    site.end("first", 0, &warned(Report::decode(SAVED).unwrap(), warning)).await;
     assert_eq!(site.kube.get(BACKUPS, "first")["status"]["revision"], 7);
     assert_says(&site.message(), "is complete, but warns: cannot merge");
 }
@@ -408,8 +399,8 @@ async fn history_held_by_a_verified_backup_is_reported() {
     site.save("middle").await;
     site.save("new").await;
     let location = &site.kube.get(BACKUPS, "verified")["status"]["location"];
-    let result = json!({"warning": format!("the history stays for the older snapshot {}; delete it", location.as_str().unwrap())});
-    site.end("middle-delete", 0, &result.to_string()).await;
+    let warning = Warning::history_stays(location.as_str().unwrap(), "the history stays");
+    site.end("middle-delete", 0, &warned(Report::default(), warning)).await;
     assert!(site.status()["message"].is_null(), "the next verification ends this state");
     site.change(SCHEDULES, json!({"verify": null})).await;
     assert_says(&site.message(), "keeps all history since verified");
@@ -489,27 +480,23 @@ async fn changed_credentials_restart_the_archiver_but_their_loss_does_not() {
     }
 }
 
+/// An image that knows no keys exits at the flag, whereas it would ignore the variable and write plaintext.
 #[tokio::test]
-async fn old_image_stops_all_writers_of_plaintext() {
+async fn old_image_gets_the_flag_for_encryption() {
     let site = Site::new(json!({})).await;
     site.change(CLUSTERS, json!({"image": {"tag": "0.2.0"}})).await;
+    site.change(SCHEDULES, key("age")).await;
     let mut spec = key("age");
-    site.change(SCHEDULES, spec.clone()).await;
-    assert_says(&site.message(), "suspended: encryption needs version 0.3");
-    assert!(
-        site.archiver().is_null()
-            && site.kube.get("cronjobs", "nightly")["spec"]["suspend"] == true
-    );
-
-    (spec["clusterRef"], spec["target"]) =
-        (json!({"name": "demo"}), json!({"s3": {"bucket": "b"}}));
+    spec["clusterRef"] = json!({"name": "demo"});
+    spec["target"] = json!({"s3": {"bucket": "b"}});
     site.kube.create(BACKUPS, json!({"metadata": {"name": "single"}, "spec": spec}));
     site.settle().await;
-    assert!(site.job_pod("single").is_null());
-    site.change(CLUSTERS, json!({"image": {"tag": "stable"}})).await;
-    assert!(has_arg(&site.job_pod("single"), "--encrypt"));
+    let archiver = site.archiver()["template"].clone();
+    for pod in [site.cron_pod("nightly"), archiver, site.job_pod("single")] {
+        assert!(has_arg(&pod, "--encrypt"), "{pod}");
+    }
     site.end("single", 2, "error: unexpected argument '--encrypt' found\n\nUsage: …").await;
-    assert_says(&site.kube.get(BACKUPS, "single")["status"]["message"], "needs version 0.3");
+    assert_says(&site.kube.get(BACKUPS, "single")["status"]["message"], "'--encrypt'");
 }
 
 #[tokio::test]
@@ -539,8 +526,8 @@ async fn backup_without_quorum_offers_a_member() {
         site.kube.create(BACKUPS, json!({"metadata": {"name": name}, "spec": spec}));
     }
     site.start("nightly", "scheduled");
-    site.end("scheduled", 1, "error: http://demo:2379 did not send a snapshot: Connection refused")
-        .await;
+    let report = Report::failure(Fault::UnreachableMember, "Connection refused");
+    site.end("scheduled", 1, &report.encode()).await;
     for name in ["waits", "scheduled"] {
         let message = &site.kube.get(BACKUPS, name)["status"]["message"];
         assert_says(message, "has no quorum");

@@ -15,10 +15,10 @@ use tracing::instrument;
 use super::partitions::is_move_due;
 use super::slow_disks::SlowDisks;
 use crate::api::keys::{
-    ADOPTED_FROM, CLUSTER_UID_LABEL, COMPRESSED_ANNOTATION, FORMER_CLUSTER,
-    LEFT_SERVICE_ANNOTATION, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, MOVE_CLIENTS,
-    NAMESPACE_ANNOTATION, QUOTA_BY_FLAG, QUOTA_RECORD, RELEASE_ANNOTATION, ROLLED_BACK_ANNOTATION,
-    SERVING_LABEL, SWITCHES_ANNOTATION, TAG_ANNOTATION, VOLUME_FAILURE,
+    ADOPTED_FROM, CLUSTER_UID_LABEL, FORMER_CLUSTER, LEFT_SERVICE_ANNOTATION, LOST_NODE_ANNOTATION,
+    MEMBER_ANNOTATION, MOVE_CLIENTS, NAMESPACE_ANNOTATION, QUOTA_BY_FLAG, QUOTA_RECORD,
+    RELEASE_ANNOTATION, ROLLED_BACK_ANNOTATION, SERVING_LABEL, SWITCHES_ANNOTATION, TAG_ANNOTATION,
+    VOLUME_FAILURE,
 };
 use crate::api::v1alpha1::{ConfigSwitches, OnDelete, TlsMode};
 use crate::cluster::backend_quota;
@@ -285,8 +285,6 @@ fn annotations(
         let has_switches = cluster.switches != ConfigSwitches::default();
         annotations
             .push((SWITCHES_ANNOTATION, has_switches.then(|| json!(cluster.switches).to_string())));
-        let is_compressed = seen.stores.compressed.contains(&ordinal);
-        annotations.push((COMPRESSED_ANNOTATION, is_compressed.then(|| "true".to_owned())));
         let needs_flag = seen.stores.without_quota_file.contains(&ordinal);
         annotations.push((QUOTA_BY_FLAG, needs_flag.then(|| "true".to_owned())));
         let ports = children.ports(ordinal).labels();

@@ -41,15 +41,15 @@ use crate::values::quote;
 pub(crate) const ASK_FLAG: &str = "--ask";
 /// Lets `resume` only report its choice.
 pub(crate) const DRY_RUN_FLAG: &str = "--dry-run";
-/// Version 0.4 has no report field for a growing archive, so the operator looks for this text in the message.
+/// Release 0.4 reports a growing archive only by this text. The operator does not support that release, but cannot refuse
+/// it here: a new cluster has no member that names its release, and its tag may be `latest`. Without this text, a later
+/// Job could start a second cluster beside the living original.
 const GROWTH_IN_0_4: &str = "an archive still grows";
-const NO_RESUME: &str = "unrecognized subcommand 'resume'";
 pub(super) const RETRY_PAUSE: SignedDuration = SignedDuration::from_secs(60);
 /// If the Job cannot choose a backup, it waits for a user. Retries mostly refresh the candidates, so they can be rare.
 pub(super) const DOUBT_PAUSE_MAX: SignedDuration = SignedDuration::from_mins(30);
 const OTHER_SOURCE: &str =
     "the Job has filled the first PVC, but the target or the choice has changed meanwhile";
-const OLD_IMAGE: &str = "bootstrap.fromNewest needs version 0.4 or newer in image.tag";
 
 /// Everything that `bootstrap.fromNewest` depends on, besides [`Observed`].
 #[derive(Clone, Debug, Default)]
@@ -66,8 +66,6 @@ pub(crate) struct Bootstrap {
 pub(crate) enum Setting {
     #[default]
     Absent,
-    /// The tag of the image names a version without `resume`.
-    OldImage,
     /// The target to search. The snapshot's name is the user's choice, or empty if the user has not chosen.
     Usable(Box<Snapshot>),
 }
@@ -199,7 +197,6 @@ impl Bootstrap {
                 Restore::Running
             }
             (_, Setting::Usable(source)) => Restore::NotStarted(source.clone()),
-            (_, Setting::OldImage) => Restore::Failed(OLD_IMAGE.to_owned()),
             (_, Setting::Absent) => {
                 Restore::Failed("bootstrap.fromNewest was removed before the start".to_owned())
             }
@@ -239,15 +236,6 @@ impl Bootstrap {
         };
         Some(match (&attempt.state, next) {
             (_, Some(target)) if attempt.is_outdated => running(target),
-            (AttemptState::Failed(_, report), _)
-                if is_unknown_flag(report, ASK_FLAG) && self.is_original_recorded() =>
-            {
-                // An older image lists nothing, so the earlier candidates stay.
-                let words = "the cluster of these backups was seen alive; kubectl quorate backups lists the newest ones";
-                let mut report = Report::failure(Fault::Doubt, words);
-                report.candidates = unfinished.unwrap_or_default().candidates;
-                failed(cluster, attempt, &report, true)
-            }
             (AttemptState::Failed(_, report), _) => failed(
                 cluster,
                 attempt,
@@ -360,8 +348,7 @@ fn failed(
     }
     let is_doubt = report.fault == Some(Fault::Doubt);
     let words = report.message.as_deref().unwrap_or("the Job has failed");
-    let is_old = words.contains(NO_RESUME);
-    let reason = if is_old { OLD_IMAGE } else { words.trim_start_matches("error: ") };
+    let reason = words.trim_start_matches("error: ");
     let next = match needs_choice && is_doubt {
         true => {
             "only a choice starts this cluster, so first make sure that the original has stopped"
@@ -392,12 +379,6 @@ fn failed(
         message,
         ..BootstrapStatus::default()
     }
-}
-
-/// Returns whether a Job has failed because its image is too old for this flag of `resume`.
-pub(crate) fn is_unknown_flag(report: &Report, flag: &str) -> bool {
-    let words = report.message.as_deref().unwrap_or_default();
-    words.contains(NO_RESUME) || words.contains(&format!("unexpected argument '{flag}'"))
 }
 
 pub(crate) fn source_state(report: &Report) -> Option<&SavedState> {
@@ -518,14 +499,12 @@ mod tests {
 
     #[test]
     fn release_0_4_also_waits_after_growth() {
-        let mut growth =
+        let growth =
             Report::failure(Fault::Doubt, "an archive still grows, so its cluster runs somewhere");
-        growth.candidates = vec!["archive@1".to_owned()];
         let usage = Report::failure(Fault::Other, "error: unexpected argument '--ask' found");
         let first = status_after(AttemptState::Failed(Timestamp::MIN, growth), None);
         let second = status_after(AttemptState::Failed(Timestamp::MIN, usage), Some(first));
-        assert!(second.original_seen && second.phase == Phase::InDoubt);
-        assert!(second.message.contains("/archive@1"), "{second:?}");
+        assert!(second.original_seen && second.phase == Phase::Failed, "{second:?}");
     }
 
     #[test]
@@ -560,7 +539,5 @@ mod tests {
         assert!(message(Fault::WrongKey, "", &["new.db", "old.db"]).contains("=u1/old.db`"));
         assert!(message(Fault::Doubt, "", &["other.db"]).contains("=u1/empty`"));
         assert!(!message(Fault::Denied, "", &[]).contains("kubectl"));
-        let usage = "error: unrecognized subcommand 'resume' tip: a similar subcommand exists";
-        assert!(message(Fault::Other, usage, &[]).starts_with(OLD_IMAGE));
     }
 }

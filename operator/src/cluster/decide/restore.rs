@@ -39,8 +39,7 @@ use crate::cluster::sizing::restore::Remedy;
 
 const EARLIER_ATTEMPT: &str = "the PVC and the Job of an earlier attempt are deleted";
 /// The assumed highest revision if no member has reported one. It is this high because the cluster may itself come from
-/// a restore of a restore. It is no higher because version 0.2 raises the revision by a 32-bit number, and could then
-/// not restore the former data.
+/// a restore of a restore.
 const UNKNOWN_REVISION: i64 = 2_000_000_000;
 /// The first member of a healthy restore is ready within this time.
 const START_S_MAX: i64 = 120;

@@ -9,8 +9,7 @@ use quorate_proto::jobs::{Fault, Report};
 use quorate_proto::targets::EMPTY_CHOICE;
 
 use super::bootstrap::{
-    AttemptState, DOUBT_PAUSE_MAX, DRY_RUN_FLAG, RETRY_PAUSE, choosing, describe, inert,
-    is_printable, is_unknown_flag, place,
+    AttemptState, DOUBT_PAUSE_MAX, RETRY_PAUSE, choosing, describe, inert, is_printable, place,
 };
 use super::gate::accepting;
 use crate::api::v1alpha1::FromNewest;
@@ -83,8 +82,6 @@ impl Search {
             },
             Some(AttemptState::Failed(_, report)) => match report.fault {
                 Some(Fault::Doubt) => Finding::Backups(report),
-                // An image before 0.5 cannot search, and starts as it always has.
-                _ if is_unknown_flag(report, DRY_RUN_FLAG) => Finding::Nothing,
                 _ => Finding::Failure(report),
             },
         }

@@ -86,7 +86,7 @@ impl Executor<'_> {
     // --- Steps -----------------------------------------------------------------------------------------------------
 
     pub(super) async fn execute_restore(&self, step: &RestoreStep) -> Result<(), StepError> {
-        let Self { context, object, cluster, .. } = *self;
+        let Self { object, cluster, .. } = *self;
         let replacement = &self.seen.observed.replacement;
         match step {
             RestoreStep::Stage { generation, min_revision } => {
@@ -96,8 +96,7 @@ impl Executor<'_> {
                 self.api().create(&PostParams::default(), &claim).await?;
             }
             RestoreStep::StartReading { volume } => {
-                self.start_job(volume, jobs::reading(object, &context.member_image, volume))
-                    .await?;
+                self.start_job(volume, jobs::reading(object, volume)).await?;
             }
             RestoreStep::NoteEntry { volume, entry } => {
                 self.patch_claim(volume, json!({"annotations": {LAST_ENTRY: entry.to_string()}}))
@@ -171,7 +170,7 @@ impl Executor<'_> {
         let source = &request.backup;
         let key = key_of(client, namespace, source).await?;
         let store = Store { target: &snapshot.target, encryption: key.as_ref() };
-        let into = jobs::destination(self.cluster, staged, source.archive.as_ref());
+        let into = jobs::destination(staged, source.archive.as_ref());
         let location = into.location(store.target, &snapshot.name);
         let mut spec = jobs::filling(self.cluster, self.object, store, location, &into);
         jobs::name_owner(&mut spec, self.cluster);

@@ -14,9 +14,7 @@ use serde_json::json;
 
 use super::DATA;
 use crate::api::keys::{FORECASTS_LABEL, JOB_CLAIM, SEARCHED, TEMPLATE_LABEL};
-use crate::api::v1alpha1::{
-    Archive, FromNewest, Image, QuorateCluster, Store, Target, VolumeClaim,
-};
+use crate::api::v1alpha1::{Archive, FromNewest, QuorateCluster, Store, Target, VolumeClaim};
 use crate::backup::{job, settings};
 use crate::cluster::decide::bootstrap;
 use crate::cluster::desired::{Cluster, map};
@@ -24,16 +22,9 @@ use crate::cluster::inventory::{Volume, template_name};
 use crate::cluster::switches::compression_variable;
 use crate::owners::uncontrolled_job;
 use crate::pods;
-use crate::values::{Version, bytes, hash, version};
+use crate::values::{bytes, hash};
 
-/// The first version with `--min-revision` and `last-entry`.
-const FULL_SUPPORT: Version = (0, 3);
-const FIRST_WITH_RESUME: Version = (0, 4);
 const CHOICE_FLAG: &str = "--choose=";
-
-fn version_of(image: &Image) -> Option<Version> {
-    version(image.tag.as_deref()?)
-}
 
 /// The PVC that a restore fills, and the settings of the cluster that begins there.
 pub(crate) struct Destination<'a> {
@@ -132,21 +123,12 @@ pub(crate) fn name_owner(spec: &mut JobSpec, cluster: &Cluster) {
 }
 
 /// Returns where and how a Job restores. The UID of the PVC gives each attempt its own cluster ID.
-pub(crate) fn destination<'a>(
-    cluster: &Cluster,
-    staged: &Volume,
-    archive: Option<&'a Archive>,
-) -> Destination<'a> {
+pub(crate) fn destination<'a>(staged: &Volume, archive: Option<&'a Archive>) -> Destination<'a> {
     let min_revision = staged.origin.as_ref().map_or(0, |origin| origin.min_revision);
-    let may_be_old = version_of(&cluster.spec.pods.image) < Some(FULL_SUPPORT);
-    let revision_flags = match u32::try_from(min_revision) {
-        // Every image knows this flag. The revision of a backup is positive, so the sum exceeds the minimum.
-        Ok(bump) if may_be_old => vec![format!("--bump-revision={bump}")],
-        _ => vec![
-            format!("--bump-revision={RESTORED_REVISIONS}"),
-            format!("--min-revision={min_revision}"),
-        ],
-    };
+    let revision_flags = vec![
+        format!("--bump-revision={RESTORED_REVISIONS}"),
+        format!("--min-revision={min_revision}"),
+    ];
     Destination { claim: staged.name.clone(), token: staged.uid.clone(), revision_flags, archive }
 }
 
@@ -165,7 +147,7 @@ pub(crate) fn returning(
         object.spec.storage.size = scratch;
     }
     let file = format!("/tmp/{}.db", staged.uid);
-    let into = destination(cluster, staged, None);
+    let into = destination(staged, None);
     let mut spec = filling(cluster, &object, Store::plain(&Target::default()), file.clone(), &into);
     let pod = job::pod_of(&mut spec);
     pods::mount_claim(pod, source.name.clone(), pods::mount("backups", "/former"));
@@ -176,12 +158,9 @@ pub(crate) fn returning(
     spec
 }
 
-/// Returns a Job that reports the last entry on a former PVC. An old image lacks that command, but `own_image` has it.
-pub(crate) fn reading(object: &QuorateCluster, own_image: &Image, volume: &Volume) -> JobSpec {
+/// Returns a Job that reports the last entry on a former PVC.
+pub(crate) fn reading(object: &QuorateCluster, volume: &Volume) -> JobSpec {
     let mut object = object.clone();
-    if version_of(&object.spec.pods.image).is_some_and(|version| version < FULL_SUPPORT) {
-        object.spec.pods.image = own_image.clone();
-    }
     // This pod lacks the member's volume, which a user may mount a second time.
     object.spec.pods.pod_template.volume_mounts.retain(|mount| mount.name != template_name(0));
     let claim = VolumeClaim { name: volume.name.clone(), path: String::new() };
@@ -203,11 +182,6 @@ pub(crate) fn job(cluster: &Cluster, volume: &Volume, mut spec: JobSpec) -> Job 
     metadata.labels = None;
     metadata.annotations = Some(map(&[(JOB_CLAIM, &volume.uid)]));
     uncontrolled_job(metadata, spec)
-}
-
-/// Returns whether the tag of an image names a version without `resume`. With any other old image, the Job fails.
-pub(crate) fn lacks_resume(image: &Image) -> bool {
-    version_of(image).is_some_and(|version| version < FIRST_WITH_RESUME)
 }
 
 /// Returns a hash of everything that a user can correct in the Job of [`resuming`].
@@ -294,8 +268,7 @@ pub(crate) fn searching(cluster: &Cluster, object: &QuorateCluster, from: &FromN
     uncontrolled_job(metadata, spec)
 }
 
-/// Returns whether the report of a successful Job proves that auth is on in the restored data. Older images report
-/// nothing.
+/// Returns whether the report of a successful Job proves that auth is on in the restored data.
 pub(crate) fn proves_auth(success: Option<&Report>) -> bool {
     success.is_some_and(|report| report.auth == Some(true))
 }
@@ -303,14 +276,6 @@ pub(crate) fn proves_auth(success: Option<&Report>) -> bool {
 /// Returns the warning that the target has a newer backup than the restored one.
 pub(crate) fn newer_backup(success: Option<&Report>) -> Option<Warning> {
     success?.warnings.iter().find(|it| it.kind == WarningKind::NewerBackup).cloned()
-}
-
-/// Replaces the usage text with which an older image refuses `--min-revision`.
-pub(crate) fn explained(last_words: String) -> String {
-    match last_words.contains("unexpected argument '--min-revision'") {
-        true => "a revision this high needs version 0.3 in image.tag".to_owned(),
-        false => last_words,
-    }
 }
 
 #[cfg(test)]
@@ -356,21 +321,11 @@ mod tests {
     }
 
     #[test]
-    fn old_images_get_only_flags_that_they_know() {
-        let flags = |tag: &str, min_revision| {
-            let mut object = object();
-            object.spec.pods.image.tag = Some(tag.to_owned());
-            let origin = Some(Origin { min_revision, ..Origin::default() });
-            let staged = Volume { origin, ..Volume::default() };
-            destination(&validate(&object, Limits::default()), &staged, None)
-                .revision_flags
-                .join(" ")
-        };
-        for tag in ["0.2.0", "latest"] {
-            assert_eq!(flags(tag, 2_000_000_000), "--bump-revision=2000000000");
-            assert!(flags(tag, 5_000_000_000).ends_with("--min-revision=5000000000"));
-        }
-        assert_eq!(flags("0.3.0", 7), "--bump-revision=1000000000 --min-revision=7");
+    fn restore_under_the_same_name_exceeds_the_former_revision() {
+        let origin = Some(Origin { min_revision: 7, ..Origin::default() });
+        let staged = Volume { origin, ..Volume::default() };
+        let flags = destination(&staged, None).revision_flags;
+        assert_eq!(flags, ["--bump-revision=1000000000", "--min-revision=7"]);
     }
 
     #[test]

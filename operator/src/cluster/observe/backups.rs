@@ -12,7 +12,7 @@ use crate::api::v1alpha1::{
     Snapshot, SnapshotSource,
 };
 use crate::backup;
-use crate::backup::archiver::{archive_name, knows_archives};
+use crate::backup::archiver::archive_name;
 use crate::cluster::desired::Cluster;
 use crate::cluster::observed::Restore;
 use crate::objects::Find as _;
@@ -66,9 +66,6 @@ async fn archive_restore(
     cluster: &Cluster,
     archive: Archive,
 ) -> kube::Result<Restore> {
-    if knows_archives(&cluster.spec.pods.image) == Some(false) {
-        return Ok(Restore::Failed("an archive needs version 0.2 in image.tag".to_owned()));
-    }
     if let Some((name, target)) = archive.name.zip(archive.target) {
         return Ok(Restore::NotStarted(Box::new(Snapshot { name, target })));
     }

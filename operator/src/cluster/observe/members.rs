@@ -78,12 +78,11 @@ async fn status(client: Result<MemberClient, String>) -> Reply {
 fn note(seen: &mut Observation, ordinal: Ordinal, reply: Reply) {
     let Observation { replies, stores, .. } = seen;
     match reply {
-        Ok((MemberReply { status, is_compressed, reads_quota_file, live_bytes }, release)) => {
+        Ok((MemberReply { status, reads_quota_file, live_bytes }, release)) => {
             stores.releases.insert(ordinal, release);
             stores.live_bytes.extend(live_bytes.map(|bytes| (ordinal, bytes)));
             replies.statuses.insert(ordinal, status);
             stores.without_quota_file.extend((!reads_quota_file).then_some(ordinal));
-            stores.compressed.extend(is_compressed.then_some(ordinal));
         }
         Err(refusal) => replies.refusals.extend(refusal.map(|refusal| (ordinal, refusal))),
     }

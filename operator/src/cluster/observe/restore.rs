@@ -108,7 +108,7 @@ async fn read_job(
     let Outcome { state, end, message, remark, success, .. } = outcome;
     start.exhausted_job = state.is_exhausted.then(|| job.clone());
     let message = remark.or(message);
-    let mut message = message.filter(|_| end.is_some() || success.is_none()).map(jobs::explained);
+    let mut message = message.filter(|_| end.is_some() || success.is_none());
     // No member has run on a staged PVC, and a restore can fill another one.
     let mut staged = children.inventory.volumes.iter().filter(|found| found.role == Role::Staged);
     let staged = staged.find(|found| found.uid == volume);

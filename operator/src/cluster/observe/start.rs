@@ -15,7 +15,6 @@ use crate::api::keys::{
     ACCEPT_BOOTSTRAP, CREATED_BY_RESTORE, SEARCHED, START_FROM, TEMPLATE_LABEL,
 };
 use crate::api::v1alpha1::{BootstrapPhase, BootstrapStatus, FromBackup, FromNewest, Snapshot};
-use crate::backup::settings::knows_keys;
 use crate::backup::{self, Outcome};
 use crate::cluster::children::tag;
 use crate::cluster::decide::bootstrap::{self, Attempt, AttemptState, Setting};
@@ -158,7 +157,7 @@ async fn read_attempt(
     let job = job
         .filter(|job| belongs_to(job, &cluster.uid) && job.metadata.deletion_timestamp.is_none());
     let choice = bootstrap::choice(object.annotations().get(START_FROM), &cluster.uid);
-    let setting = setting(cluster, start.newest.as_ref(), choice);
+    let setting = setting(start.newest.as_ref(), choice);
     if let Some(job) = job {
         let outcome = Outcome::of(client, &job).await?;
         let shortage = outcome.shortage(&job);
@@ -204,10 +203,9 @@ fn from_newest(cluster: &Cluster) -> Option<&FromNewest> {
     cluster.spec.bootstrap.from_newest.as_ref()
 }
 
-fn setting(cluster: &Cluster, newest: Option<&FromNewest>, choice: Option<&str>) -> Setting {
+fn setting(newest: Option<&FromNewest>, choice: Option<&str>) -> Setting {
     match newest {
         None => Setting::Absent,
-        Some(_) if jobs::lacks_resume(&cluster.spec.pods.image) => Setting::OldImage,
         Some(FromNewest { target, .. }) => {
             let name = choice.unwrap_or_default().to_owned();
             Setting::Usable(Box::new(Snapshot { name, target: target.clone() }))
@@ -227,7 +225,7 @@ async fn read_from_backup(
     let job = jobs.find(&name).await?.filter(|job| belongs_to(job, &cluster.uid));
     let job = job.filter(|job| !waits_with_old_settings(job, cluster));
     // A PVC without a Job may be left from an attempt that was interrupted before it created the Job.
-    let Some(job) = job else { return usable_restore(client, cluster).await };
+    let Some(job) = job else { return find_source(client, cluster).await };
     let outcome = Outcome::of(client, &job).await?;
     start.shortage = outcome.shortage(&job);
     let Outcome { state, message, remark, success, .. } = outcome;
@@ -242,7 +240,7 @@ async fn read_from_backup(
         Some(Remedy::Record { .. }) => return Ok(Some(Restore::Running)),
         // A corrected time or revision may have less data.
         Some(Remedy::Wait(advice)) if !is_corrected => return Ok(Some(Restore::Failed(advice))),
-        Some(Remedy::Retry | Remedy::Wait(_)) => return usable_restore(client, cluster).await,
+        Some(Remedy::Retry | Remedy::Wait(_)) => return find_source(client, cluster).await,
         None => {}
     }
     Ok(Some(match state.end_of_restore() {
@@ -258,23 +256,15 @@ async fn read_from_backup(
             Restore::Done
         }
         // A restore never writes to a directory with data, so another attempt can overwrite nothing.
-        Some(_) if is_corrected => return usable_restore(client, cluster).await,
+        Some(_) if is_corrected => return find_source(client, cluster).await,
         Some(_) => Restore::Failed(message.unwrap_or_else(|| format!("see the Job {name}"))),
     }))
 }
 
-/// Finds the backup from which the spec restores this cluster, and refuses an image that cannot decrypt it.
-async fn usable_restore(client: &Client, cluster: &Cluster) -> kube::Result<Option<Restore>> {
+/// Finds the backup from which the spec restores this cluster.
+async fn find_source(client: &Client, cluster: &Cluster) -> kube::Result<Option<Restore>> {
     let Some(source) = &cluster.spec.bootstrap.from_backup else { return Ok(None) };
-    let restore = find_backup(client, cluster, source.clone()).await?;
-    if matches!(restore, Restore::NotStarted(_))
-        && knows_keys(&cluster.spec.pods.image) == Some(false)
-        && key_of(client, &cluster.namespace, source).await?.is_some()
-    {
-        let reason = "an encrypted backup needs version 0.3 in image.tag";
-        return Ok(Some(Restore::Failed(reason.to_owned())));
-    }
-    Ok(Some(restore))
+    find_backup(client, cluster, source.clone()).await.map(Some)
 }
 
 /// Returns whether a restore Job does not run, and has settings that the user has corrected since.
@@ -419,18 +409,6 @@ mod tests {
         reconcile(&client, &mut object, Some(Id(1))).await;
         let message = object.status_or_default().bootstrap.unwrap().message;
         assert_eq!(message, "started empty, because s3://b/p has no backup of shop/demo");
-    }
-
-    #[tokio::test]
-    async fn old_image_stops_only_a_new_cluster() {
-        let mut object = newest();
-        let client = resumed(&object, &Report::failure(Fault::Other, ""));
-        object.spec.pods.image.tag = Some("0.3.1".to_owned());
-        assert!(matches!(reconcile(&client, &mut object, None).await, Plan::Wait(_)));
-        let ready = &object.status_or_default().conditions[0];
-        assert!(ready.reason == "SpecRefused" && ready.message.contains("version 0.4"));
-        assert!(matches!(reconcile(&client, &mut object, Some(Id(1))).await, Plan::Do(_)));
-        assert!(!object.status_or_default().is("Stalled"));
     }
 
     fn passing_over() -> Report {

@@ -25,7 +25,7 @@ use crate::api::v1alpha1::{
 use crate::cluster::children::Children;
 use crate::cluster::desired::CONTAINER;
 use crate::cluster::secure::names::subject_name;
-use crate::cluster::{compression, switches};
+use crate::cluster::switches;
 use crate::context::{Context, MANAGER};
 
 const REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "128Mi")];
@@ -91,7 +91,7 @@ fn missing_records(
     } else {
         let set = children.set.as_ref().or(children.orphaned_set.as_ref());
         set.and_then(|set| earlier(set, &object.spec)).unwrap_or_else(|| {
-            let mut chosen = new(image, has_fixed_user, choose_switches(object, children));
+            let mut chosen = new(image, has_fixed_user, choose_switches(children));
             chosen.extend(OWN_DOMAIN.clone().map(|domain| (CLUSTER_DOMAIN.to_owned(), domain)));
             chosen
         })
@@ -103,19 +103,16 @@ fn missing_records(
 /// Chooses the defaults of the switches for a cluster that has neither a record nor a StatefulSet.
 ///
 /// Both switches are on for a new cluster, wherever its data comes from. But a cluster whose PVCs have served a member
-/// continues an earlier cluster, whose owner may keep history on purpose, or may want to go back to 0.7. That cluster
-/// keeps what the PVCs note beside the member, and no note means "off". A PVC without a member's ID is empty, or has data
-/// from a volume snapshot. Such data may only fit its volume with compression, so it counts as new, like a backup.
-///
-/// Members of 0.7 would ignore the setting of compression until their upgrade, which would then end their way back unasked.
-fn choose_switches(object: &QuorateCluster, children: &Children) -> ConfigSwitches {
+/// continues an earlier cluster, whose owner may keep history on purpose. That cluster keeps what the PVCs note beside the
+/// member, and no note means "off". A PVC without a member's ID is empty, or has data from a volume snapshot. Such data
+/// may only fit its volume with compression, so it counts as new, like a backup.
+fn choose_switches(children: &Children) -> ConfigSwitches {
     let notes = |key| children.claims.iter().filter_map(move |claim| claim.annotations().get(key));
     if notes(MEMBER_ANNOTATION).next().is_some() {
         let noted = notes(SWITCHES_ANNOTATION).find_map(|text| serde_json::from_str(text).ok());
         return noted.unwrap_or_default();
     }
-    let has_old_image = object.spec.pods.image.tag.as_deref().is_some_and(compression::is_too_old);
-    ConfigSwitches { compact_when_full: true, compress: !has_old_image }
+    ConfigSwitches { compact_when_full: true, compress: true }
 }
 
 /// Returns the restart request with which the pods were created.
@@ -367,8 +364,6 @@ mod tests {
         assert!(compresses(&new) && compresses(&of_release_0_7(set_to(true))));
         assert!(compresses(&created(backup)) && !compresses(&old) && !compresses(&off));
         assert_eq!(variable(&off), ["true"], "the other switch stays");
-        let with_tag = |tag: &str| created(json!({"image": {"tag": tag}}));
-        assert!(!compresses(&with_tag("0.7.0")) && compresses(&with_tag("0.8.0")));
 
         assert_eq!(template_hash(&created(set_to(true))), template_hash(&new));
         assert_ne!(template_hash(&off), template_hash(&new));

@@ -19,7 +19,6 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
-use tonic::Code;
 
 use self::rules::{QuotaReply, Unenforced};
 use super::apply::objects::{annotate_pod, apply_child};
@@ -163,7 +162,6 @@ async fn ask(
                     QuotaReply::Loaded(reply)
                 }
                 Ok(_) => QuotaReply::NotMounted,
-                Err(status) if status.code() == Code::Unimplemented => QuotaReply::OldRelease,
                 Err(status) => QuotaReply::Silent(status.message().to_owned()),
             },
         };

@@ -31,9 +31,8 @@ pub(crate) type Entry = Result<PrefixQuota, Unenforced>;
 /// The state of one member.
 pub(crate) enum QuotaReply {
     Loaded(QuotasResponse),
-    /// The member knows quotas, but an older operator has made its pod.
+    /// An older operator has made the pod, which lacks the file.
     NotMounted,
-    OldRelease,
     Silent(String),
 }
 
@@ -198,9 +197,6 @@ fn gap(
                 cluster.namespace, cluster.name
             ),
         ),
-        QuotaReply::OldRelease => {
-            ("OldRelease", format!("{pod} has no quotas; set image.tag to 0.3 or later"))
-        }
         QuotaReply::Silent(why) => ("MemberNotResponding", format!("{pod}: {why}")),
     };
     Some(Unenforced { reason, message })
@@ -273,7 +269,6 @@ mod tests {
         for (second, expected) in [
             (loaded(Some(10)), ["True", "AllMembers", "2/2"]),
             (loaded(Some(11)), ["False", "Loading", "1/2"]),
-            (QuotaReply::OldRelease, ["False", "OldRelease", "1/2"]),
             (QuotaReply::NotMounted, ["False", "NeedsRestart", "1/2"]),
             (QuotaReply::Silent(String::new()), ["False", "MemberNotResponding", "1/2"]),
         ] {

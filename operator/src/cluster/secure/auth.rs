@@ -97,7 +97,7 @@ impl Session {
             *status = AuthStatus::default();
         }
         let is_desired = desired.is_enabled == Some(true);
-        // Adding the first user raises the data's level, after which the cluster cannot roll back to version 0.1.
+        // Adding the first user raises the data's level for good, so a cluster without auth gets none.
         if !is_desired && !status.enabled {
             return Ok(());
         }

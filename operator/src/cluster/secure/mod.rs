@@ -37,7 +37,7 @@ use kube::ResourceExt as _;
 use kube::runtime::events::EventType;
 
 use self::issuance::Protection;
-use self::ports::{Schemes, Switch};
+use self::ports::Schemes;
 use self::progress::Progress;
 pub(crate) use self::secrets::OwnSecret;
 use self::secrets::{Secrets, Users};
@@ -56,7 +56,6 @@ use crate::cache::Pass;
 use crate::context::Context;
 use crate::member_client::{MemberClient, Members};
 use crate::user_secrets::UserSecrets;
-use crate::values::version;
 
 /// The certificates, the users and the state of auth during one reconcile.
 pub(crate) struct Security {
@@ -71,10 +70,6 @@ pub(crate) struct Security {
     pub(crate) is_busy: bool,
     /// Whether the update of users, roles or auth is unfinished.
     pub(crate) must_sync_again: bool,
-}
-
-fn has_own_image(context: &Context, cluster: &Cluster) -> bool {
-    cluster.spec.pods.image.reference() == context.member_image.reference()
 }
 
 impl Security {
@@ -230,38 +225,17 @@ impl Security {
         Some(format!("{bundle} CA: stage {stage}; waiting for {awaited}"))
     }
 
-    /// Returns the desired state with the ports of the next pod. It also refuses an image that is too old for the data.
-    pub(crate) fn choose_ports(
-        &mut self,
-        context: &Context,
-        subject: &Subject,
-        seen: &Observation,
-    ) -> Cluster {
+    /// Returns the desired state with the ports of the next pod. Unlike the state from `prepare`, it allows a rollback.
+    pub(crate) fn choose_ports(&mut self, subject: &Subject, seen: &Observation) -> Cluster {
         let Subject { object, children, cluster } = subject;
-        let observed = &seen.observed;
         let spec = &cluster.spec;
-        let level = self.status.level;
         if seen.start.has_auth {
             self.switches.admit_passwords(spec);
         }
         let mut limits = Limits::of(children, &cluster.uid);
-        limits.version = limits.version.map(|ran| settings::data_version(spec, ran, level));
+        limits.version = limits.version.map(|ran| settings::data_version(spec, ran));
         limits.quota.is_restored |= seen.start.bootstrap.may_have_restored();
-        let mut settled = validate(object, limits);
-        // A tag that all members ran is no downgrade, whatever its number.
-        let desired = spec.pods.image.tag.as_deref().and_then(version);
-        let mut ran = observed.claims.values().filter_map(|claim| claim.tag.as_deref()).peekable();
-        let has_run = ran.peek().is_some() && ran.all(|tag| version(tag) == desired);
-        let schemes = |it: Switch| if children.has_data() { it.highest } else { it.target };
-        let refusal =
-            settings::refuse_old_image(spec, level, self.switches.any(|it| schemes(it).has_tls()));
-        let refusal = refusal
-            .filter(|_| !has_run)
-            .or_else(|| super::compression::refuse_old_image(cluster, children, seen));
-        if let Some(refusal) = refusal.filter(|_| !has_own_image(context, cluster)) {
-            settled.validation_errors.insert(0, refusal);
-            settled.desired.is_refused = true;
-        }
+        let settled = validate(object, limits);
         let ports = self.switches.next(self.progress(cluster, seen).gates());
         settled.with_ports(ports, self.switches.peer.dials_tls())
     }
@@ -311,7 +285,6 @@ impl Security {
         is_done.then_some(Idle {
             clients,
             statuses: seen.replies.statuses,
-            compressed: seen.stores.compressed,
             members: seen.replies.members,
             slow_disks: seen.slow_disks.ratings,
             auth_revision: self.auth_revision,

@@ -23,7 +23,7 @@ pub(crate) struct Switch {
 /// The facts that a switch waits for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gates {
-    /// The certificates exist, and the image is known to accept TLS flags.
+    /// The certificates exist.
     pub(crate) may_start: bool,
     /// All members and backup Jobs dial as [`Switch::dials_tls`] says.
     pub(crate) have_dialers_moved: bool,

@@ -1,7 +1,7 @@
 //! Finds, without I/O, what TLS and auth wait for, and describes how secure a cluster is.
 
 use super::ports::{Gates, Schemes, Switch};
-use super::settings::{SECURE_LEVEL, Switches};
+use super::settings::Switches;
 use crate::api::reasons;
 use crate::api::v1alpha1::AuthStatus;
 use crate::cluster::decide::wait::Wait;
@@ -9,7 +9,6 @@ use crate::cluster::desired::Cluster;
 use crate::cluster::observed::{Member, Observed};
 use crate::cluster::replies::{Refusal, Replies};
 use crate::conditions::Finding;
-use crate::values::tag_of;
 
 /// Everything that a switch depends on.
 #[derive(Clone, Copy, Debug)]
@@ -43,10 +42,7 @@ impl Progress<'_> {
             && self.unmoved.is_none()
             && self.misnamed().is_none()
             && !self.replies.has_stale_peers();
-        Gates {
-            may_start: self.has_files && self.supports_tls(),
-            have_dialers_moved: is_unformed || have_moved,
-        }
+        Gates { may_start: self.has_files, have_dialers_moved: is_unformed || have_moved }
     }
 
     fn is_unformed(&self) -> bool {
@@ -57,23 +53,9 @@ impl Progress<'_> {
     ///
     /// The members accept the operator as `root` only by its client certificate, so they deny each request until TLS is
     /// on. The operator must therefore roll without any response. That is safe, because it has never added a member:
-    /// the first member is the only voter. An image with auth also supports TLS.
+    /// the first member is the only voter.
     pub(crate) fn is_unlocking(&self) -> bool {
         self.is_unformed() && self.switches.client.target.has_tls() && self.denial().is_some()
-    }
-
-    /// Returns whether the desired image accepts TLS flags. Only members that run the image can prove that.
-    fn supports_tls(&self) -> bool {
-        let tag = tag_of(&self.cluster.spec.pods.image.reference());
-        let supports = |ordinal| {
-            let status = self.replies.statuses.get(&ordinal);
-            self.observed.pods.get(&ordinal).is_some_and(|pod| pod.tag == tag)
-                && status.is_some_and(|status| i64::from(status.apply_level) >= SECURE_LEVEL)
-        };
-        let set = self.observed.set.as_ref().filter(|set| set.settled_template.is_none());
-        self.switches.any(|switch| switch.highest.has_tls())
-            || self.is_unlocking()
-            || set.is_some_and(|set| set.replicas > 0 && (0..set.replicas).all(supports))
     }
 
     /// Returns a member whose peer URL has the wrong scheme, the leader last.
@@ -131,11 +113,6 @@ impl Progress<'_> {
         let is_switching = self.switches.any(|switch| !switch.is_done());
         Some(if let Some(problem) = self.problem {
             blocked(reasons::CERTIFICATE_PROBLEM, problem)
-        } else if is_switching && !self.supports_tls() {
-            pending(
-                "WaitingForUpgrade",
-                "TLS starts once all members respond with version 0.2 or newer; check image.tag",
-            )
         } else if self.switches.any(Switch::waits_for_dialers) {
             let unmoved = match self.replies.has_stale_peers() {
                 true => "a connection between members (see their logs)",

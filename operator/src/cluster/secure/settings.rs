@@ -7,11 +7,8 @@ use crate::api::keys::ROTATE_CA;
 use crate::api::v1alpha1::{
     Auth, AuthStatus, ClientAuth, ClusterSpec, PeerTls, Tls, TlsMode, TlsSecrets,
 };
-use crate::values::{Version, duration, is_object_name, version};
+use crate::values::{OLDEST_SUPPORTED, Version, duration, is_object_name, version};
 
-/// The first version with TLS and users, and the level that it supports.
-pub(crate) const SECURE_VERSION: Version = (0, 2);
-pub(crate) const SECURE_LEVEL: i64 = 2;
 const OVERLAP_DEFAULT: &str = "720h";
 
 /// The state of a cluster, as far as it shapes the targets.
@@ -59,9 +56,7 @@ impl Switches {
         let has_peer_tls = match spec.tls.peers {
             _ if client.target.has_tls() => true,
             Some(peers) => peers == PeerTls::Required,
-            None if current.in_play.is_empty() => {
-                !current.is_secret_name_taken && !has_old_tag(spec)
-            }
+            None if current.in_play.is_empty() => !current.is_secret_name_taken,
             None => in_play().any(|ports| ports.peer.has_tls()),
         };
         let peer = if has_peer_tls { Schemes::Tls } else { Schemes::Plain };
@@ -105,41 +100,15 @@ impl Switches {
     }
 }
 
-fn tag(spec: &ClusterSpec) -> &str {
-    spec.pods.image.tag.as_deref().unwrap_or_default()
-}
-
-fn has_old_tag(spec: &ClusterSpec) -> bool {
-    version(tag(spec)).is_some_and(|version| version < SECURE_VERSION)
-}
-
-/// Returns the version from which a change of the tag counts.
+/// Returns the version from which a change of the tag counts, for members that last ran the version `ran`.
 ///
-/// Versions 0.3 to 0.9 write only what their predecessor reads, except for a compressed store: the upgrade tests roll
-/// clusters back to each release. At level 1, version 0.2 writes only what 0.1 reads.
-pub(crate) fn data_version(spec: &ClusterSpec, ran: Version, level: Option<i64>) -> Version {
-    let goes_back = version(tag(spec)).is_some_and(|desired| desired < ran);
-    match ran {
-        (0, minor @ 3..=9) if goes_back => (0, minor - 1),
-        (0, 2) if goes_back && level == Some(1) => (0, 1),
-        _ => ran,
-    }
-}
-
-/// Returns why a cluster cannot change to a tag of version 0.1.
-pub(crate) fn refuse_old_image(
-    spec: &ClusterSpec,
-    level: Option<i64>,
-    has_tls: bool,
-) -> Option<String> {
-    let reason = if level >= Some(SECURE_LEVEL) {
-        "the data, because a user or role has raised it to level 2; set a tag of 0.2 or newer"
-    } else if has_tls {
-        "TLS support; keep a tag of 0.2 or newer until the cluster is ready with tls.mode and tls.peers Disabled"
-    } else {
-        return None;
-    };
-    has_old_tag(spec).then(|| format!("image.tag {} is older than {reason}", tag(spec)))
+/// A release writes only what the release before it reads, as the upgrade tests show. But the operator knows that only
+/// of its own release, and it leads no cluster to a release that it does not support.
+pub(crate) fn data_version(spec: &ClusterSpec, ran: Version) -> Version {
+    let (major, minor) = OLDEST_SUPPORTED;
+    let desired = spec.pods.image.tag.as_deref().and_then(version);
+    let goes_back = desired.is_some_and(|desired| desired < ran);
+    if goes_back && ran == (major, minor + 1) { OLDEST_SUPPORTED } else { ran }
 }
 
 /// Returns `tls.caOverlap` in seconds.

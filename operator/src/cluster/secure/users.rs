@@ -30,7 +30,7 @@ pub(crate) enum State {
 pub(crate) async fn list(client: &Client, cluster: &Cluster) -> kube::Result<Vec<QuorateUser>> {
     let api: Api<QuorateUser> = Api::namespaced(client.clone(), &cluster.namespace);
     let mut users = match find_for_cluster(&api, &cluster.name).await {
-        // The installed CRDs are those of version 0.1.
+        // The CRD for users is not installed.
         Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
         result => result?.items,
     };

@@ -111,12 +111,6 @@ fn start_remote(kubectl: &Kubectl, cluster: &QuorateCluster, port: u16) -> Resul
                 return Ok(Remote { pod: pod.to_owned(), port, url, session });
             }
             Ok(_) => return fail(format!("{pod} printed no address of a console")),
-            // An older release refuses the word `console`.
-            Err(Error::Kubectl(error)) if error.contains("'console'") => {
-                let edit = kubectl.shown(&format!("edit qc {}", cluster.name()));
-                let remedy = format!("set spec.image.tag to 0.3 or later by `{edit}`");
-                obstacle.get_or_insert(format!("the release of {pod} has no console; {remedy}"));
-            }
             Err(Error::Kubectl(error)) if error.contains("cannot listen") => {
                 obstacle = Some(format!("{pod} cannot use the port {port}; choose another --port"));
             }

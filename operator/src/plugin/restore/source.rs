@@ -1,6 +1,6 @@
 //! Turns the flags of `restore` into the source of a restore, and lists the targets if the flags need that.
 //!
-//! A cluster's own archive needs no listing. So an older image, or a user who may not create Jobs, still restores from it.
+//! A cluster's own archive needs no listing. So a user who may not create Jobs still restores from it.
 
 use k8s_openapi::api::core::v1::LocalObjectReference;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::choice::{Catalog, Entry, Moment, Refusal};
 use super::options::Options;
 use crate::api::v1alpha1::{Archive, QuorateBackupSchedule, QuorateCluster};
-use crate::plugin::error::{Error, Result, fail};
+use crate::plugin::error::{Result, fail};
 use crate::plugin::kinds::{Kind as _, WithStatus as _};
 use crate::plugin::kubectl::Kubectl;
 use crate::plugin::targets::{Listed, Search, describe, shown_flag, url};
@@ -104,9 +104,7 @@ pub(super) fn in_place(
     let search = Search::new(kubectl, &options.target, Some(cluster.name()), schedule);
     let listings = match (search.and_then(|search| search.list_all()), own) {
         (Ok(listings), _) => listings,
-        (Err(error), Some(own))
-            if moment.is_some() || error.is_forbidden() || matches!(error, Error::OldImage(_)) =>
-        {
+        (Err(error), Some(own)) if moment.is_some() || error.is_forbidden() => {
             let risk = if moment.is_some() { "" } else { ", although other backups may be newer" };
             progress(&format!("warning: using only the archive of {}{risk}: {error}", own.name()));
             return Ok(archive_source(own.name(), options));

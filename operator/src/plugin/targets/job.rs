@@ -8,7 +8,6 @@ use std::time::Duration;
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::jiff::Timestamp;
-use quorate_proto::jobs::exit;
 use quorate_proto::targets::Listing;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -20,7 +19,7 @@ use crate::api::v1alpha1::{Image, QuorateCluster, Store, Target};
 use crate::backup::job;
 use crate::job_state::{JobFailure, JobState, LostNodes, command_exit};
 use crate::plugin::cluster;
-use crate::plugin::error::{Error, Result, fail};
+use crate::plugin::error::{Result, fail};
 use crate::plugin::kinds::{Kind, WithStatus as _};
 use crate::plugin::kubectl::Kubectl;
 use crate::plugin::temporary::Temporary;
@@ -54,14 +53,6 @@ pub(super) fn list(
     let job = Temporary::create(kubectl, Job::RESOURCE, PREFIX, manifest)?;
     let listing = wait::until(kubectl, || poll(kubectl, &job.object, target))?;
     Ok((listing, job.object.text("/metadata/namespace").to_owned()))
-}
-
-/// Returns a cluster whose Jobs get the image of the operator.
-pub(super) fn without_image(mut cluster: QuorateCluster) -> QuorateCluster {
-    cluster.spec.pods.image = Image::default();
-    cluster.spec.jobs.iter_mut().for_each(|jobs| jobs.image = Image::default());
-    cluster.metadata.annotations = None;
-    cluster
 }
 
 /// Adds the annotations that the operator gives a new cluster.
@@ -142,10 +133,7 @@ fn warning(kubectl: &Kubectl, uid: &str) -> Option<String> {
 
 /// Reads the logs of the container, which has exited for this reason.
 fn read(exit_code: i32, reason: Option<&str>, logs: &str) -> Result<Listing> {
-    if exit_code == i32::from(exit::USAGE) {
-        let text = "the image lacks `quorate snapshot list`; name a newer one with --image";
-        return Err(Error::OldImage(text.to_owned()));
-    } else if exit_code != 0 {
+    if exit_code != 0 {
         let cause = logs.lines().chain(reason.filter(|reason| *reason != "Error"));
         return fail(cause.collect::<Vec<_>>().join("\n").trim_start_matches("Error: "));
     }
@@ -161,6 +149,7 @@ fn read(exit_code: i32, reason: Option<&str>, logs: &str) -> Result<Listing> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::plugin::error::Error;
     use crate::plugin::kinds::tests::object;
 
     #[test]
@@ -187,6 +176,5 @@ mod tests {
         }
         assert_eq!(read(137, Some("OOMKilled"), "").unwrap_err().to_string(), "OOMKilled");
         assert!(matches!(read(1, Some("Error"), logs), Err(Error::Failed(_))));
-        assert!(matches!(read(2, Some("Error"), "unrecognized"), Err(Error::OldImage(_))));
     }
 }

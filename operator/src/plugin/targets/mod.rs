@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 pub(super) use self::flags::{TargetFlags, shown_flag, url};
 use self::objects::Objects;
 pub(super) use self::objects::{FROM_NEWEST, KnownTarget, default_cluster};
-use super::error::{Error, Result, fail};
+use super::error::{Result, fail};
 use super::kinds::{Kind as _, OfCluster as _};
 use super::kubectl::Kubectl;
 use super::text::{ValueExt as _, progress, say};
@@ -102,13 +102,7 @@ impl<'a> Search<'a> {
         let manifest = self.live.cluster(&known.cluster).or(self.file.cluster(&known.cluster));
         let cluster: QuorateCluster =
             objects::typed(manifest.unwrap_or(&default_cluster(&known.cluster)))?;
-        let image = self.flags.image.as_ref();
-        let mut listed = job::list(self.kubectl, cluster.clone(), &known.target, image);
-        if image.is_none() && matches!(listed, Err(Error::OldImage(_))) {
-            // The members may keep their image long after an upgrade of the operator.
-            let cluster = job::without_image(cluster);
-            listed = job::list(self.kubectl, cluster, &known.target, None).or(listed);
-        }
+        let listed = job::list(self.kubectl, cluster, &known.target, self.flags.image.as_ref());
         let (listing, namespace) =
             listed.map_err(|error| error.within(&format!("cannot list {}", url(&known.target))))?;
         Ok(Listed { known: known.clone(), listing, namespace })

@@ -13,12 +13,12 @@ use crate::cluster::observed::{Claim, Disk, Id, Member, Observed, Pod, Report, S
 use crate::cluster::replies::{Refusal, Replies};
 use crate::cluster::secure::ports::Gates;
 use crate::cluster::secure::progress::Progress;
-use crate::cluster::secure::settings::{Current, Switches, data_version, refuse_old_image};
+use crate::cluster::secure::settings::{Current, Switches, data_version};
 use crate::values::refuse_version;
 
 const SECURE: Ports = Ports { client: Schemes::Tls, peer: Schemes::Tls, is_cert_optional: false };
 
-/// Three healthy members that began with plaintext on version 0.1.
+/// Three healthy members that began with plaintext.
 struct World {
     cluster: Cluster,
     observed: Observed,
@@ -35,7 +35,7 @@ fn spec(tag: &str, tls: &Value) -> Cluster {
 
 impl World {
     fn new() -> Self {
-        let cluster = spec("0.1.0", &json!({"mode": "Disabled"}));
+        let cluster = spec("0.8.0", &json!({"mode": "Disabled"}));
         let mut observed =
             Observed { cluster_id: Some(Id(9)), has_quorum: true, ..Observed::default() };
         for at in 0..3 {
@@ -71,8 +71,6 @@ impl World {
 
     fn restart(&mut self, at: u32) {
         let tag = self.offered.spec.pods.image.tag.clone();
-        let apply_level = if tag.as_deref() == Some("0.1.0") { 0 } else { 2 };
-        assert!(apply_level == 2 || !self.offered.ports.has_tls(), "version 0.1 got TLS flags");
         let pod = Pod {
             uid: String::new(),
             template: self.offered.desired.template.clone(),
@@ -87,9 +85,7 @@ impl World {
             obstacle: None,
         };
         self.observed.pods.insert(at, pod);
-        self.replies
-            .statuses
-            .insert(at, StatusResponse { apply_level, ..StatusResponse::default() });
+        self.replies.statuses.insert(at, StatusResponse::default());
         self.pods[at as usize] = self.offered.clone();
     }
 
@@ -177,7 +173,7 @@ fn reversed_switches_keep_members_connected() {
         let mut expected = Ports::default();
         for _ in 0..6 {
             let (tls, ports) = &targets[rng.usize(..4)];
-            (world.cluster, expected) = (spec("0.2.0", tls), *ports);
+            (world.cluster, expected) = (spec("0.9.0", tls), *ports);
             for _ in 0..rng.u8(..16) {
                 world.turn();
                 if rng.u8(..5) == 0 {
@@ -191,24 +187,22 @@ fn reversed_switches_keep_members_connected() {
 }
 
 #[test]
-fn tls_follows_the_roll_of_the_image() {
-    let (mut world, tls) = (World::new(), json!({"mode": "Operator"}));
+fn switch_to_tls_restarts_each_member_twice() {
+    let mut world = World::new();
     assert_eq!(world.finish(), (0, ""));
-    world.cluster = spec("0.1.0", &tls);
-    assert_eq!(world.finish(), (0, "WaitingForUpgrade"));
-    world.cluster = spec("0.2.0", &tls);
-    assert_eq!(world.finish(), (9, ""));
+    world.cluster = spec("0.9.0", &json!({"mode": "Operator"}));
+    assert_eq!(world.finish(), (6, ""));
 }
 
 #[test]
 fn failing_peer_tls_stops_a_reversible_switch() {
     let mut world = World::new();
-    world.cluster = spec("0.2.0", &json!({"mode": "Disabled", "peers": "Required"}));
+    world.cluster = spec("0.9.0", &json!({"mode": "Disabled", "peers": "Required"}));
     assert!((0..30).any(|_| matches!(world.turn(), Plan::Do(Step::SetPeerScheme { .. }))));
     world.replies.statuses.get_mut(&0).unwrap().peer_tls =
         Some(TlsStatus { stale_connections: 1, ..TlsStatus::default() });
     assert_eq!((world.finish(), world.replies.https.len()), ((0, "SwitchingTls"), 1));
-    world.cluster = spec("0.2.0", &json!({"mode": "Disabled", "peers": "Disabled"}));
+    world.cluster = spec("0.9.0", &json!({"mode": "Disabled", "peers": "Disabled"}));
     world.turn();
     assert!(world.replies.https.is_empty());
 }
@@ -240,7 +234,7 @@ fn member_that_refuses_is_never_removed() {
 fn denied_operator_takes_no_step() {
     let mut world = World::new();
     (world.observed.has_quorum, world.observed.cluster_id) = (false, None);
-    world.cluster = spec("0.2.0", &json!({"mode": "Disabled"}));
+    world.cluster = spec("0.9.0", &json!({"mode": "Disabled"}));
     world.replies.refusals.insert(0, Refusal::Denied(String::new()));
     assert_eq!(world.finish(), (0, "AccessDenied"));
 }
@@ -253,16 +247,14 @@ fn smallest_spec_demands_certificates_on_both_ports() {
 
 #[test]
 fn only_new_clusters_default_to_peer_tls() {
-    for (tag, is_secret_name_taken, in_play, expected) in [
-        ("0.2.0", false, &[][..], Schemes::Tls),
-        ("custom", false, &[], Schemes::Tls),
-        ("0.2.0", true, &[], Schemes::Plain),
-        ("0.1.0", false, &[], Schemes::Plain),
-        ("0.2.0", false, &[Ports::default()], Schemes::Plain),
-        ("0.2.1", false, &[SECURE], Schemes::Tls),
+    for (is_secret_name_taken, in_play, expected) in [
+        (false, &[][..], Schemes::Tls),
+        (true, &[], Schemes::Plain),
+        (false, &[Ports::default()], Schemes::Plain),
+        (false, &[SECURE], Schemes::Tls),
     ] {
         let current = Current { in_play, is_secret_name_taken, ..Current::default() };
-        let found = Switches::from_spec(&spec(tag, &json!({"mode": "Disabled"})).spec, current);
+        let found = Switches::from_spec(&spec("0.9.0", &json!({"mode": "Disabled"})).spec, current);
         assert_eq!(
             (found.peer.target, found.client.target),
             (expected, Schemes::Plain),
@@ -307,52 +299,20 @@ fn auth_stays_until_pods_require_certificates() {
 }
 
 #[test]
-fn rollback_goes_one_version_at_a_time() {
-    for level in [None, Some(1), Some(2)] {
-        for (tag, ran, is_refused) in [
-            ("0.2.0", (0, 3), false),
-            ("0.1.0", (0, 3), true),
-            ("0.4.0", (0, 3), false),
-            ("0.4.0", (0, 2), true),
-            ("0.3.0", (0, 4), false),
-            ("0.2.0", (0, 4), true),
-            ("0.4.0", (0, 5), false),
-            ("0.3.0", (0, 5), true),
-            ("0.5.0", (0, 6), false),
-            ("0.4.0", (0, 6), true),
-            ("0.6.0", (0, 7), false),
-            ("0.5.0", (0, 7), true),
-            ("0.7.0", (0, 8), false),
-            ("0.6.0", (0, 8), true),
-            ("0.8.0", (0, 9), false),
-            ("0.7.0", (0, 9), true),
-            // This operator cannot know what a later version writes.
-            ("0.9.0", (0, 10), true),
-        ] {
-            let version = data_version(&spec(tag, &json!({"mode": "Disabled"})).spec, ran, level);
-            assert_eq!(
-                refuse_version(tag, version).is_some(),
-                is_refused,
-                "{tag} {ran:?} {level:?}"
-            );
-        }
-    }
-}
-
-#[test]
-fn downgrade_needs_level_one_without_tls() {
-    for (tag, ran, level, has_tls, is_refused) in [
-        ("0.1.0", (0, 2), Some(1), false, false),
-        ("0.1.0", (0, 2), Some(1), true, true),
-        ("0.1.0", (0, 2), Some(2), false, true),
-        ("0.1.0", (0, 1), Some(2), false, true),
-        ("0.1.0", (0, 2), None, false, true),
-        ("0.0.9", (0, 2), Some(1), false, true),
-        ("0.3.0", (0, 2), Some(1), true, false),
+fn rollback_goes_only_to_the_last_release() {
+    for (tag, ran, is_refused) in [
+        ("0.8.0", (0, 9), false),
+        ("0.9.0", (0, 9), false),
+        ("0.10.0", (0, 9), false),
+        ("0.7.0", (0, 9), true),
+        ("0.7.0", (0, 8), true),
+        ("0.1.0", (0, 2), true),
+        // A roll from 0.7 that has not ended can be taken back.
+        ("0.7.0", (0, 7), false),
+        // This operator cannot know what a later version writes.
+        ("0.9.0", (0, 10), true),
     ] {
-        let spec = spec(tag, &json!({"mode": "Disabled"})).spec;
-        let refusal = refuse_old_image(&spec, level, has_tls)
-            .or(refuse_version(tag, data_version(&spec, ran, level)));
-        assert_eq!(refusal.is_some(), is_refused, "{tag} {ran:?} {level:?} {has_tls}");
+        let version = data_version(&spec(tag, &json!({"mode": "Disabled"})).spec, ran);
+        assert_eq!(refuse_version(tag, version).is_some(), is_refused, "{tag} {ran:?}");
     }
 }

@@ -237,19 +237,20 @@ impl World {
     /// Runs the command of a Job, and reads its termination message as the operator does.
     fn finish(&mut self, job: &mut Job) -> Outcome {
         let pod = job::pod(job).unwrap();
-        let is_released = !job::container(pod).unwrap().image.as_ref().unwrap().ends_with(":0.8.0");
-        assert!(!is_released || command(job) != "delete", "an unsupported image deletes a backup");
+        // The other images of the model write no report.
+        let is_old = !job::container(pod).unwrap().image.as_ref().unwrap().ends_with(":0.8.0");
+        assert!(!is_old || command(job) != "delete", "an unsupported image deletes a backup");
         let location = job::saved_to(job).or(job::subject(pod)).unwrap();
         let loses_pod = self.mishap(25);
         let mut report = match command(job) {
             _ if self.troubles.target_denies => Report::failure(Fault::Denied, "403 Forbidden"),
             _ if self.mishap(12) => Report::failure(Fault::Other, "timeout"),
-            "save" => self.save(job, &location, is_released, loses_pod),
+            "save" => self.save(job, &location, is_old, loses_pod),
             "delete" => self.delete_file(&location),
             "verify" if self.troubles.verifications_fail => {
                 Report::failure(Fault::Other, "no space left on device")
             }
-            "status" if !is_released => Report::default(),
+            "status" if !is_old => Report::default(),
             "verify" if !location.ends_with(".db") || self.files.contains_key(&location) => {
                 Report::default()
             }
@@ -262,7 +263,7 @@ impl World {
             report = Report::failure(Fault::Other, "killed after the work");
         }
         self.history.push(format!("{} ends: {:?}", job.name_any(), report.message));
-        let message = match (is_released, &report.message) {
+        let message = match (is_old, &report.message) {
             (false, _) => report.encode(),
             (true, Some(error)) => error.clone(),
             (true, None) => json!({"revision": report.revision, "size": "1 MB"}).to_string(),
@@ -283,13 +284,13 @@ impl World {
     }
 
     /// Saves the cluster that has the name now, even if the Job was made for its predecessor.
-    fn save(&mut self, job: &Job, location: &str, is_released: bool, loses_pod: bool) -> Report {
+    fn save(&mut self, job: &Job, location: &str, is_old: bool, loses_pod: bool) -> Report {
         let data = self.data;
-        if self.objects.cluster.is_none() || data.lacks_quorum && is_released {
+        if self.objects.cluster.is_none() || data.lacks_quorum && is_old {
             return Report::failure(Fault::UnreachableMember, "demo did not send a snapshot");
         }
         let archive = job::flag(job::pod(job).unwrap(), job::ARCHIVE_FLAG);
-        let is_doubtful = data.lacks_quorum || loses_pod;
+        let is_doubtful = data.lacks_quorum || loses_pod || is_old;
         let file = File { data, is_doubtful, is_inherited: false, archive };
         assert!(
             self.files.insert(location.to_owned(), file).is_none(),

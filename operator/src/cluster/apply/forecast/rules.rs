@@ -46,17 +46,14 @@ use crate::api::v1alpha1::{
 };
 use crate::backup::backoff::{self, SecretVersions};
 use crate::backup::forecast::{address, advanced, cannot_save, has_failed_save};
-use crate::backup::{job, settings};
+use crate::backup::job;
 use crate::cluster::decide::bootstrap::{self, AttemptState, DRY_RUN_FLAG, inert, place};
 use crate::cluster::desired::{Cluster, map};
 use crate::cluster::manifests::jobs;
 use crate::conditions;
 use crate::owners::uncontrolled_job;
-use crate::values::{Version, hash, version};
+use crate::values::hash;
 
-const FIRST_WITH_DRY_RUN: Version = (0, 5);
-const OLD_IMAGE: &str =
-    "the check of bootstrap.fromNewest needs version 0.5 in image and jobs.image";
 const WHILE_CHECKING: Duration = Duration::from_secs(5);
 /// The pause after a first failure.
 const RETRY_MIN: SignedDuration = SignedDuration::from_secs(30);
@@ -137,7 +134,7 @@ impl Forecast {
         let (reason, message) = self.condition.clone()?;
         let state = match reason {
             Reason::NewestState => "True",
-            Reason::NotChecked | Reason::OldImage => "Unknown",
+            Reason::NotChecked => "Unknown",
             _ => "False",
         };
         let found = (state, format!("{reason:?}"), message);
@@ -152,7 +149,7 @@ pub(crate) fn job_name(cluster: &Cluster) -> String {
 
 /// Returns whether a check has found an obstacle, which a changed Secret may remove.
 pub(crate) fn has_failed(result: &ForecastStatus) -> bool {
-    !matches!(result.reason, Reason::NewestState | Reason::OldImage)
+    result.reason != Reason::NewestState
 }
 
 impl Facts<'_> {
@@ -174,7 +171,7 @@ impl Facts<'_> {
             _ if self.cluster.spec.hold().is_some() => (None, None),
             (Some(_), Some(check)) if !is_recorded => (None, Some(self.poll_interval(check))),
             (Some(_), _) => (Some(Action::Delete), Some(WHILE_CHECKING)),
-            (None, _) if self.has_old_image() || self.cluster.spec.hibernated => (None, None),
+            (None, _) if self.cluster.spec.hibernated => (None, None),
             (None, _) if !self.status.is("Available") => (None, Some(WHILE_CHECKING)),
             (None, _) if due_in.is_zero() => (Some(Action::Start), Some(WHILE_CHECKING)),
             // No watch reports a corrected Secret.
@@ -262,11 +259,6 @@ impl Facts<'_> {
         hash(&json!([self.status.last_backup, begun]))
     }
 
-    fn has_old_image(&self) -> bool {
-        let tag = settings::image(self.object).tag;
-        tag.as_deref().and_then(version).is_some_and(|version| version < FIRST_WITH_DRY_RUN)
-    }
-
     fn age(&self, time: Option<&Time>) -> SignedDuration {
         self.now.duration_since(time.map_or(Timestamp::UNIX_EPOCH, |time| time.0))
     }
@@ -303,8 +295,7 @@ impl Facts<'_> {
     ) -> (Reason, String) {
         // An obstacle that a check has found is more serious than backups that have stopped.
         let checked = self.rate_check(check, result);
-        let has_obstacle =
-            !matches!(checked.0, Reason::NewestState | Reason::NotChecked | Reason::OldImage);
+        let has_obstacle = !matches!(checked.0, Reason::NewestState | Reason::NotChecked);
         let moved = self.other_target().map(|problem| (Reason::OtherTarget, problem));
         let Some((reason, problem)) = moved.or(self.standstill().filter(|_| !has_obstacle)) else {
             return checked;
@@ -403,7 +394,6 @@ impl Facts<'_> {
                 )
             }
             (_, Some(result)) => (result.reason, result.message.clone()),
-            _ if self.has_old_image() => (Reason::OldImage, OLD_IMAGE.to_owned()),
             _ => (
                 Reason::NotChecked,
                 format!("no Job has read {} with these settings yet", self.place()),
@@ -518,9 +508,7 @@ fn listed(cluster: &OtherCluster) -> ListedCluster {
 fn describe_failure(report: &Report) -> (Reason, String) {
     let words = report.message.as_deref().unwrap_or("the Job has failed");
     let cause = inert(words.trim_start_matches("error: "));
-    if bootstrap::is_unknown_flag(report, DRY_RUN_FLAG) {
-        (Reason::OldImage, OLD_IMAGE.to_owned())
-    } else if report.fault == Some(Fault::Doubt) {
+    if report.fault == Some(Fault::Doubt) {
         (Reason::InDoubt, format!("the cluster would wait for a choice: {cause}"))
     } else {
         (Reason::CheckFailed, format!("the cluster would not start: {cause}"))

@@ -46,7 +46,7 @@ impl World {
         let available = json!({"type": "Available", "status": "True", "lastTransitionTime": now});
         let status = typed(json!({"clusterID": "c1", "conditions": [available]}));
         let mut object = object();
-        object.spec.pods.image.tag = Some("0.5.0".to_owned());
+        object.spec.pods.image.tag = Some("0.8.0".to_owned());
         let read = json!({"bucket": "b", "prefix": "p"});
         Self {
             object,
@@ -260,21 +260,17 @@ fn result_expires_without_a_new_check() {
 }
 
 #[test]
-fn moved_schedule_shows_with_any_image() {
-    for (tag, matching) in [("0.5.0", "True NewestState"), ("0.4.0", "Unknown OldImage")] {
-        let mut world = World::new();
-        world.object.spec.pods.image.tag = Some(tag.to_owned());
-        let found = world.save();
-        for (field, value, expected) in [
-            ("prefix", "typo", "False OtherTarget"),
-            ("prefix", "/p/", matching),
-            ("region", "named", matching),
-            ("endpoint", "https://other.example", "False OtherTarget"),
-        ] {
-            world.written[field] = json!(value);
-            assert_eq!(world.run(1, &found), expected);
-        }
-        assert_eq!(world.jobs.is_empty(), tag == "0.4.0");
+fn moved_schedule_shows() {
+    let mut world = World::new();
+    let found = world.save();
+    for (field, value, expected) in [
+        ("prefix", "typo", "False OtherTarget"),
+        ("prefix", "/p/", "True NewestState"),
+        ("region", "named", "True NewestState"),
+        ("endpoint", "https://other.example", "False OtherTarget"),
+    ] {
+        world.written[field] = json!(value);
+        assert_eq!(world.run(1, &found), expected);
     }
 }
 
@@ -290,10 +286,6 @@ fn each_obstacle_has_its_reason() {
         (Report::default(), "False CheckFailed"),
         (Report::failure(Fault::WrongKey, ""), "False CheckFailed"),
         (Report::failure(Fault::Doubt, ""), "False InDoubt"),
-        (
-            Report::failure(Fault::Other, "error: unexpected argument '--dry-run' found"),
-            "Unknown OldImage",
-        ),
     ] {
         let mut world = World::new();
         world.now += SignedDuration::from_hours(1);
