@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use quorate_proto::shell::shell_word;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
@@ -76,13 +77,9 @@ pub(crate) fn quantity(bytes: u64) -> String {
     format!("{number}{}", units[unit])
 }
 
-/// Returns the text as one word of a shell.
+/// Returns the text as one word of a shell. A text with a NUL names nothing, so it becomes the empty word.
 pub(crate) fn quote(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_=./:@,+".contains(&byte);
-    match !text.is_empty() && text.bytes().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
+    shell_word(text.as_bytes()).unwrap_or_else(|| "''".to_owned())
 }
 
 pub(crate) fn is_quantity(Quantity(text): &Quantity) -> bool {

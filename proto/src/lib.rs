@@ -11,6 +11,7 @@ pub mod input;
 pub mod jobs;
 pub mod member_exit;
 pub mod member_metadata;
+pub mod shell;
 pub mod targets;
 
 use std::marker::PhantomData;

@@ -10,7 +10,7 @@ pub const SEEN: &str = "quorate-seen-members";
 /// In its response: the seen members that are neither listed nor removed.
 pub const UNKNOWN: &str = "quorate-unknown-members";
 
-/// In a response of `Status`: present if the member's state store is compressed, so that release 0.7 would refuse it.
+/// In a response of `Status`: present if the member's state store is compressed. Only the operator of 0.8 reads it.
 pub const COMPRESSED: &str = "quorate-store-compressed";
 
 /// In a response of `Status`, from release 0.9 on: the bytes of the quota that no compaction can free.

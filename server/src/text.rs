@@ -3,8 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use icu_properties::CodePointMapData;
-use icu_properties::props::{GeneralCategory, GeneralCategoryGroup};
+use quorate_proto::shell::is_printable;
 
 /// Characters with an escape of one letter.
 const ESCAPES: [(char, char); 7] = [
@@ -74,13 +73,6 @@ fn quote_char(c: char, quoted: &mut String) {
     };
 }
 
-/// Whether a character is visible or a space, and leaves its neighbours in place. The rule is Go's `unicode.IsPrint`.
-pub(crate) fn is_printable(c: char) -> bool {
-    let unprintable = GeneralCategoryGroup::Other.union(GeneralCategoryGroup::Separator);
-    matches!(c, ' '..='~')
-        || !unprintable.contains(CodePointMapData::<GeneralCategory>::new().get(c))
-}
-
 /// Returns a key or a prefix as all tools show it to people.
 ///
 /// A plain key stays as it is. An empty key, or a key with a space or an escape, is [quoted](quote). So different keys
@@ -88,33 +80,6 @@ pub(crate) fn is_printable(c: char) -> bool {
 pub(crate) fn key(bytes: &[u8]) -> String {
     let text = escaped(bytes);
     if text.is_empty() || text.contains([' ', '\\']) { format!("\"{text}\"") } else { text }
-}
-
-/// Returns one word that a POSIX shell turns into these bytes. Returns `None` for a NUL, which no argument can have.
-pub(crate) fn shell_word(bytes: &[u8]) -> Option<String> {
-    let is_inert = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._".contains(byte);
-    if bytes.contains(&0) {
-        return None;
-    }
-    // fish reads a backslash as an escape even between single quotes.
-    let is_literal = |text: &&str| text.chars().all(|c| is_printable(c) && c != '\\');
-    if let Some(text) = str::from_utf8(bytes).ok().filter(is_literal) {
-        let is_bare = !text.is_empty() && bytes.iter().all(|byte| is_inert(byte) || *byte == b'-');
-        return Some(if is_bare {
-            text.into()
-        } else {
-            format!("'{}'", text.replace('\'', r"'\''"))
-        });
-    }
-
-    // `$(…)` drops final line feeds. They need `$'…'`, which is less portable: dash reads that as other, harmless text.
-    let line_feeds = bytes.iter().rev().take_while(|byte| **byte == b'\n').count();
-    let octal = |byte: &u8| match is_inert(byte) {
-        true => char::from(*byte).to_string(),
-        false => format!("\\{byte:03o}"),
-    };
-    let format: String = bytes[..bytes.len() - line_feeds].iter().map(octal).collect();
-    Some(format!("\"$(printf '{format}')\"{}", r"$'\n'".repeat(line_feeds)))
 }
 
 /// Returns the bytes with Go's escapes for all that is not printable.
@@ -266,22 +231,5 @@ mod tests {
             assert_eq!(key(bytes), shown);
             assert_eq!(unquote(shown), Some((bytes.to_vec(), "")));
         }
-    }
-
-    #[test]
-    fn shell_reads_back_every_word() {
-        let mut random = fastrand::Rng::with_seed(quorate_seeds::seed(0));
-        let mut keys = vec![Vec::from_iter(1..=u8::MAX), Vec::new(), b"\n".to_vec()];
-        for alphabet in [&b"a-'\"$`!*~ ;#(=%"[..], b"a1-'\"$`\\\n%\xff\x1b"] {
-            let mut byte = || alphabet[random.usize(..alphabet.len())];
-            keys.extend((0..100).map(|len| Vec::from_iter((0..len % 7).map(|_| byte()))));
-        }
-        let words = Vec::from_iter(keys.iter().map(|key| shell_word(key).unwrap()));
-        assert!(words.concat().chars().all(is_printable));
-        let script = format!("printf '%s\\0' {}", words.join(" "));
-        let output = std::process::Command::new("bash").args(["-c", &script]).output().unwrap();
-        assert_eq!(output.stdout, [keys.join(&0), vec![0]].concat());
-        assert_eq!(shell_word(b"/app/web-1").unwrap(), "/app/web-1");
-        assert_eq!(shell_word(b"a\0b"), None);
     }
 }

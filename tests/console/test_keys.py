@@ -148,7 +148,7 @@ def test_deleted_key_keeps_its_history(page, store):
 def run_with_yes(command):
     """Runs a shown command in a shell that knows nothing about the cluster."""
     script = f'''quorate() {{ "$QUORATE_BINARY" "$@"; }}\n{command.text_content()} --yes'''
-    assert "ETCDCTL_ENDPOINTS='http://127.0.0.1:" in script
+    assert "ETCDCTL_ENDPOINTS=http://127.0.0.1:" in script
     variables = {name: os.environ[name] for name in ("PATH", "QUORATE_BINARY")}
     ended = subprocess.run(["bash", "-c", script], env=variables, capture_output=True, check=False)
     assert ended.returncode == 0, ended

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{StatusRequest, StatusResponse};
+use quorate_proto::shell::shell_word;
 use quorate_transport::{ClientFiles, ClientTls, TlsError};
 use tokio::signal::unix::{SignalKind, signal};
 use tonic::transport::Channel;
@@ -26,7 +27,6 @@ use super::certs::{self, CertsError};
 use crate::member::net::Connector;
 use crate::platform;
 use crate::server::StopSignals;
-use crate::text::shell_word;
 use crate::tools::backup::archive::{Archive, Reader};
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::Location;

@@ -10,6 +10,7 @@ mod manifest;
 mod text;
 
 use manifest::Secrets;
+use quorate_proto::shell::is_printable;
 
 libfuzzer_sys::fuzz_target!(|value: &[u8]| {
     let Some(shown) = manifest::read(value, Secrets::Shown) else { return };
@@ -17,6 +18,6 @@ libfuzzer_sys::fuzz_target!(|value: &[u8]| {
     assert!(shown.is_secret || hidden.yaml == shown.yaml);
     for yaml in [hidden.yaml, shown.yaml] {
         assert!(yaml.ends_with('\n'));
-        assert!(yaml.chars().all(|c| matches!(c, '\n' | '\t') || text::is_printable(c)));
+        assert!(yaml.chars().all(|c| matches!(c, '\n' | '\t') || is_printable(c)));
     }
 });

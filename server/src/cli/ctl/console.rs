@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
+use quorate_proto::shell::shell_word;
 use tempfile::NamedTempFile;
 
 use super::args::{self, flag, is_set, string, text, time, warn};
@@ -17,7 +18,6 @@ use super::client::Client;
 use super::{Failure, login, output, password, say};
 use crate::platform;
 use crate::server::StopSignals;
-use crate::text::shell_word;
 use crate::tools::console::Console;
 
 pub(in crate::cli) const NAME: &str = "console";

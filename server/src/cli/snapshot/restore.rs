@@ -17,6 +17,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use quorate_proto::input::{self, InputError};
 use quorate_proto::jobs::{OWNER_VARIABLE, Report};
+use quorate_proto::shell::shell_word;
 use quorate_proto::targets::RESTORED_REVISIONS;
 
 use super::job::JobSettings;
@@ -33,7 +34,6 @@ use crate::storage::data_dir::{DataDir, DataDirError};
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
 use crate::storage::state::Compression;
-use crate::text::shell_word;
 use crate::tools::backup::archive::{Archive, Target, TimelineId, time_text};
 use crate::tools::backup::commands::error::{SnapshotError, failed, restore_refused};
 use crate::tools::backup::commands::restore::{

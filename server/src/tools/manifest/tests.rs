@@ -1,10 +1,10 @@
 //! Stored objects, hostile values and limits. `tests/kube/objects.py` compares all kinds with kubectl.
 
 use prost::encoding::{WireType, encode_key, encode_varint};
+use quorate_proto::shell::is_printable;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::text::is_printable;
 
 const DEPLOYMENT: &[u8] = include_bytes!("samples/deployment");
 const SECRET: &[u8] = include_bytes!("samples/secret");

@@ -3,10 +3,11 @@
 //! A YAML library would pass on characters that reorder or hide text. Here a string is plain only if YAML 1.1 and 1.2
 //! both read it as that string. All else is quoted with Go's escapes, which YAML has too.
 
+use quorate_proto::shell::is_printable;
 use serde_json::{Map, Value};
 
 use super::Unreadable;
-use crate::text::{is_printable, quote};
+use crate::text::quote;
 
 /// Indentation and escapes can multiply the size of a value.
 const BYTES_MAX: usize = 16 << 20;

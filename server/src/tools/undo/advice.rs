@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use quorate_proto::shell::shell_word;
 
 use super::Selection;
 use super::kubernetes::Release;
 use super::ledger::{Ledger, LossSet};
-use crate::text::shell_word;
 
 /// A printed command names at most this many keys.
 pub(super) const KEYS_MAX: usize = 100;

@@ -18,6 +18,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use quorate_proto::shell::shell_word;
 use serde_json::json;
 
 use super::advice::{Advice, KEYS_MAX};
@@ -30,7 +31,7 @@ use super::plan::{Facts, Plan, objects_in};
 use super::source::Source;
 use super::{Cluster, Selection, UndoError};
 use crate::logic::mvcc::stored::KeyValue;
-use crate::text::{self, shell_word};
+use crate::text;
 
 /// A reference that a dependent lacks, although both objects exist after the plan.
 pub(super) struct MissingReference {

@@ -6,11 +6,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use bytes::Bytes;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
+use quorate_proto::shell::shell_word;
 
 use super::super::args::{globals, is_set};
 use super::super::{Failure, say};
 use super::with_remedy;
-use crate::text::{self, counted, percent, shell_word, size};
+use crate::text::{self, counted, percent, size};
 use crate::tools::client::FailoverClient;
 use crate::tools::undo::{
     Advice, EarlyCompaction, Plan, Refusal, Selection, Step, WATCH_TIME, Watched, Written,

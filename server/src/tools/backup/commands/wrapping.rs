@@ -7,8 +7,7 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use flate2::read::GzDecoder;
-
-use crate::text::shell_word;
+use quorate_proto::shell::shell_word;
 
 /// Enough for a gzip header and the first block of its content.
 const HEAD_BYTES: u64 = 64 << 10;

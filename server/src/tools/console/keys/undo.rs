@@ -3,11 +3,11 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use quorate_proto::shell::shell_word;
 
 use super::history;
 use super::reader::{COMPACTED, Reader};
 use super::tree::{KEY_BYTES_MAX, SEPARATOR};
-use crate::text::shell_word;
 use crate::tools::client::CallError;
 
 /// The kinds of objects that the controllers of Kubernetes delete in their daily work.
