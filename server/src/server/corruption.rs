@@ -104,15 +104,13 @@ pub(super) async fn is_intact(handle: &Handle) -> bool {
 }
 
 /// Lets a store that was sealed after an upgrade donate, once a peer has the same keys.
-///
-/// Only peers with reports are asked. A release up to 0.4 would exit if the hash met a corrupt row.
 pub(super) async fn confirm_seal(handle: Handle, peers: Peers) {
     let Some(store) = handle.store() else { return };
     let mut pause = SEAL_PAUSE;
     while !store.is_confirmed() && !handle.has_wrong_bytes() {
         tokio::time::sleep(pause).await;
         let mut reports = peers.store_reports().await;
-        reports.retain(|_, report| report.is_some_and(|it| it.is_serving && !it.is_damaged));
+        reports.retain(|_, report| report.is_serving && !report.is_damaged);
         if reports.is_empty() || handle.damage().is_some() {
             continue;
         }

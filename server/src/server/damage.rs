@@ -9,7 +9,7 @@ use super::ServerError;
 use super::repair::{error_of, now_s};
 use crate::member::peer::Peers;
 use crate::member::runtime::handle::Handle;
-use crate::member::runtime::repair::{Marker, Monitor, StoreReport, Turn};
+use crate::member::runtime::repair::{Marker, Monitor, Turn};
 use crate::member::runtime::{RunError, Setup};
 use crate::storage::state::panics::DamagedFile;
 use crate::telemetry::Metrics;
@@ -60,10 +60,7 @@ impl DamageMonitor {
             if !self.monitor.lock().await.wants_reports(began.elapsed()) {
                 continue;
             }
-            let of_old_release = StoreReport { is_serving: true, ..StoreReport::default() };
-            let reports = self.peers.store_reports().await.into_iter();
-            let reports =
-                reports.map(|(id, report)| (id, report.unwrap_or(of_old_release))).collect();
+            let reports = self.peers.store_reports().await;
             let turn = self.monitor.lock().await.take_reports(&reports, began.elapsed());
             match turn {
                 Turn::Stay => {}

@@ -214,7 +214,9 @@ impl RecoverFile {
             }
             return Ok(false);
         }
-        if is_rejoining && began.elapsed() >= rejoin_patience(self.election_timeout) {
+        // A peer of an old release may have later writes, and could form a quorum with this member after its upgrade.
+        let is_overdue = began.elapsed() >= rejoin_patience(self.election_timeout);
+        if is_rejoining && is_overdue && !handle.peers().refuses_old_peer() {
             let mark = format!("{name}{REJOINED}");
             self.blocking(move |file| file.mark(&mark)).await?;
             tracing::warn!(reason = REJOIN_FAILED, "restarting to leave the lost cluster");

@@ -126,11 +126,14 @@ impl Start<'_> {
         let requested = self.peer_server.request_state(self.peers, (id, url), options::random()?);
         let donation = match requested.await {
             Ok(donation) => donation,
-            Err(status) if status.code() == Code::Unimplemented => {
-                return Ok(Attempt::Refused("the peer needs version 0.5 or later".to_owned()));
-            }
             Err(status) if is_expulsion(&status) => {
                 return Ok(Attempt::Refused(status_reason(&status)));
+            }
+            // A peer of an old release can donate after its upgrade, so this member must not give up in either case.
+            Err(status) if status.code() == Code::Unimplemented => {
+                return Ok(Attempt::Failed(
+                    "the peer's release is too old; upgrade that peer".to_owned(),
+                ));
             }
             Err(status) => return Ok(Attempt::Failed(status_reason(&status))),
         };

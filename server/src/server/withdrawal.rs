@@ -44,8 +44,7 @@ impl Withdrawal {
 /// Keeps telling the owner thread whether a peer can forward renewals. All members may be stopping at once.
 async fn follow_peers(handle: &Handle, peers: &Peers) -> Infallible {
     loop {
-        let reports = peers.store_reports().await.into_iter();
-        handle.note_closed_ports(&reports.filter_map(|(id, report)| Some((id, report?))).collect());
+        handle.note_closed_ports(&peers.store_reports().await);
         tokio::time::sleep(REPORT_INTERVAL).await;
     }
 }

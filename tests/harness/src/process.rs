@@ -29,6 +29,7 @@ pub mod bad_sector;
 pub mod cluster;
 pub mod different;
 pub mod disk;
+pub mod greeting;
 pub mod limits;
 pub mod links;
 pub mod locate;

@@ -18,9 +18,8 @@ use quorate_server::logic::consensus::{Message, MessageKind};
 use quorate_server::logic::state_machine::Lineage;
 use quorate_server::logic::state_machine::Member;
 use quorate_server::member::runtime::handle::{
-    Answer, Asked, AskedLevel, Capture, Handle, PeerNetwork, Question, RequestError,
+    Answer, Asked, Capture, Handle, PeerNetwork, Question, RequestError,
 };
-use quorate_server::storage::data_dir::APPLY_LEVEL;
 use tokio::sync::oneshot;
 
 use super::fs::Latency;
@@ -334,10 +333,6 @@ impl PeerNetwork for Port {
 
     fn set_lineage(&self, lineage: Lineage) {
         self.network.state.lock().lineages.insert((self.from.id, self.from.process_id), lineage);
-    }
-
-    fn apply_level(&self, _: u64) -> AskedLevel {
-        Box::pin(async { Some(APPLY_LEVEL) })
     }
 }
 

@@ -154,14 +154,18 @@ fn unchanged_password_refuses_no_concurrent_login() -> Outcome {
 }
 
 #[test]
-fn first_user_needs_all_members() -> Outcome {
+fn member_that_was_down_learns_of_the_first_user() -> Outcome {
     let mut cluster = Cluster::start(&program().patient(), 3)?;
     let leader = cluster.leader()?;
     let (follower, url) = (cluster.others(leader)[0], cluster[leader].url());
     cluster.kill(follower)?;
-    let refusal = verdict(Login::secure(&url));
-    ensure!(refusal.contains(&format!("(m{follower}) is not connected")), "{refusal}");
-    assert_eq!(cluster.status(leader)?.level, 1);
+    let root = Login::secure(&url)?;
+    cluster.restart(follower)?;
+    let url = cluster[follower].url();
+    root.at(&url)?.put("key", "value")?;
+    assert_eq!(verdict(Login::of("shop", &url)?.put("key", "value")), "permission denied");
+    let identity = std::fs::read_to_string(cluster[follower].data_dir().join("identity.json"))?;
+    ensure!(identity.contains(r#""format": 4"#), "the member has not raised its level: {identity}");
     Ok(())
 }
 

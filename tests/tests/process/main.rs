@@ -59,6 +59,7 @@ mod mistakes;
 mod mistyped_urls;
 mod newer_version;
 mod object_storage;
+mod old_peers;
 mod peer_pages;
 mod pieces;
 mod plaintext;

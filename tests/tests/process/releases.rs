@@ -4,12 +4,14 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use quorate_harness::blocking::succeed;
+use quorate_harness::load::Session;
 use quorate_harness::process::disk::Disk;
 use quorate_harness::process::{START_DEADLINE, Server};
 use quorate_harness::release::{
     ARCHIVED_CASES, Client, Fixture, Release, copy, increments, jobs, list, repairs, run, surface,
     targets,
 };
+use quorate_proto::etcdserverpb::RangeRequest;
 
 use super::{Outcome, quorate};
 
@@ -234,6 +236,47 @@ fn released_seal_reveals_a_lost_lease() -> Outcome {
     let unpacked = Release::v0_4().unpack()?;
     let fixture = Fixture::new(unpacked.path(), "stopped")?;
     repairs::spawn_without_lease(&quorate().path, &fixture)?.wait_healthy(START_DEADLINE)
+}
+
+/// Release 0.4 has no seal, so an upgraded member does not know whether its disk has lost writes before.
+#[cfg_attr(long, test)]
+fn members_with_stores_of_0_4_donate_once_they_agree() -> Outcome {
+    let unpacked = Release::v0_4().unpack()?;
+    let fixture = Fixture::new(unpacked.path(), "cluster")?;
+    std::fs::write(fixture.dir.join("m0/member/state.redb"), "corrupt")?;
+    let mut members = fixture.spawn(&quorate().path, 2, &[])?;
+    members[0].wait_log("was not compared since its upgrade", START_DEADLINE)?;
+    drop(members);
+    fixture.check(&fixture.start(&quorate().path, &[])?)
+}
+
+/// `tests/releases/in-turn.md` describes the cases.
+#[cfg_attr(long, test)]
+fn data_that_two_releases_wrote_in_turn_opens_without_alarm() -> Outcome {
+    let unpacked = Release::in_turn().unpack()?;
+    let range = RangeRequest { key: "key".into(), ..RangeRequest::default() };
+    let of_0_1 = ["swapped", "forced", "swapped-back"];
+    let of_0_4 = ["seal-1", "seal-2", "seal-3", "seal-4", "seal-5", "seal-6"];
+    for case in of_0_1.into_iter().chain(of_0_4).chain(["without-increments"]) {
+        let fixture = Fixture::new(unpacked.path(), case)?;
+        let cluster_id = std::fs::read_to_string(fixture.dir.join("cluster-id"))?;
+        // The second start reads the identity and the seal that the first start has written.
+        for _ in 0..2 {
+            let mut members = fixture.start(&quorate().path, &[])?;
+            fixture.check(&members).context(case)?;
+            let header = Session::open(&members[0].url())?.range(range.clone())?.0.header;
+            assert_eq!(
+                format!("{:x}", header.unwrap_or_default().cluster_id),
+                cluster_id,
+                "{case}"
+            );
+            assert_eq!(members[0].terminate()?, Some(0), "{case}");
+            let log = members[0].log();
+            let has_alarm = log.contains("corrupt") || log.contains("cannot use an index file");
+            ensure!(!has_alarm, "{case}: {log}");
+        }
+    }
+    Ok(())
 }
 
 #[test]

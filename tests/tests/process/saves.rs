@@ -272,16 +272,19 @@ fn save_without_quorum_warns_and_is_marked() -> Outcome {
     let directory = cluster[leader].folder();
     let endpoints = [2, 1 - leader, leader].map(|member| cluster[member].url()).join(",");
     let bucket = Bucket::start()?;
+    // The name of a Job's snapshot ends with the start of a UID.
+    let name = "nightly-0b7e1c52.db";
     let line =
-        format!("snapshot save s3://bucket/1.db --archive=s3://bucket/a --endpoints={endpoints}");
+        format!("snapshot save s3://bucket/{name} --archive=s3://bucket/a --endpoints={endpoints}");
 
     // The second command is the retry of a Job.
     for warning in [NO_QUORUM, "warning: the earlier attempt had no quorum"] {
         let mut save = command(directory, &line);
-        save.envs(bucket.variables()).env("SNAPSHOT_ACCEPT_LINKED", "true");
-        let text = run(save.env(REPORT_VARIABLE, "report"), 3)?;
+        save.arg("--result=termination-log").envs(bucket.variables());
+        save.env(OWNER_VARIABLE, "shop/demo").env(REFUSES_STALE_VARIABLE, "true");
+        let text = run(save.env(REPORT_VARIABLE, "termination-log"), 3)?;
         ensure!(text.contains(warning), "{text}");
-        let report = Report::decode(&std::fs::read_to_string(directory.join("report"))?);
+        let report = Report::decode(&std::fs::read_to_string(directory.join("termination-log"))?);
         let report = report.expect("a report");
         ensure!(
             report.warns_of(WarningKind::PossiblyStale) && report.cluster.is_some(),
@@ -289,11 +292,15 @@ fn save_without_quorum_warns_and_is_marked() -> Outcome {
         );
         assert_eq!(report.revision, Some(revision), "the most advanced member is saved");
     }
-    let mut restore = command(directory, "snapshot restore s3://bucket/1.db --data-dir=restored");
+    let mut restore =
+        command(directory, &format!("snapshot restore s3://bucket/{name} --data-dir=restored"));
     let text = run(restore.envs(bucket.variables()), 0)?;
     ensure!(text.contains("was saved without a quorum"), "{text}");
     let objects = bucket.objects.lock();
-    assert_eq!(serde_json::from_slice::<Value>(&objects["1.db.json"])?["without_quorum"], true);
+    assert_eq!(
+        serde_json::from_slice::<Value>(&objects[&format!("{name}.json")])?["without_quorum"],
+        true
+    );
     let links: Vec<_> = objects.keys().filter(|name| name.starts_with("a/bases/")).collect();
     ensure!(matches!(links[..], [link] if link.contains(".stale")), "{links:?}");
     Ok(())

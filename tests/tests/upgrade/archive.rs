@@ -4,19 +4,14 @@
 #[path = "../process/archive/fixture.rs"]
 mod fixture;
 
-use std::path::Path;
-
 use anyhow::Context as _;
 use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::process::{Program, Server};
-use quorate_harness::release::{self, ARCHIVED_CASES, Release, targets};
+use quorate_harness::release::{Release, targets, times};
 use serde_json::Value;
 
-use self::fixture::{Fixture, assert_fails};
-use crate::{
-    Outcome, current, quorate, release_0_2, release_0_3, release_0_4, release_0_5, release_0_6,
-    release_0_7, released,
-};
+use self::fixture::Fixture;
+use crate::{Outcome, current, quorate, released};
 
 /// This key protects nothing else.
 const KEY: &str = "AGE-SECRET-KEY-170J9FZKQ3D5PLLHASMFJGUW0EVFX8L900AGNM3M9JPAVVKNU33CSC2Y7YW";
@@ -123,93 +118,14 @@ fn release_resumes_by_the_records_of_this_version() -> Outcome {
 
 #[test]
 fn recorded_times_restore_as_in_the_release() -> Outcome {
-    compare_restored_times(&Release::all()?.pop().context("no release")?, &released()?)
-}
-
-/// The archives of release 0.4 have no order notes.
-#[test]
-fn recorded_times_restore_as_in_0_4() -> Outcome {
-    compare_restored_times(&Release::v0_4(), &release_0_4()?)
+    times::check(&Release::all()?.pop().context("no release")?, &current())
 }
 
 #[test]
-fn recorded_times_restore_as_in_0_5() -> Outcome {
-    compare_restored_times(&Release::v0_5(), &release_0_5()?)
-}
-
-#[test]
-fn recorded_times_restore_as_in_0_6() -> Outcome {
-    compare_restored_times(&Release::v0_6(), &release_0_6()?)
-}
-
-#[test]
-fn recorded_times_restore_as_in_0_7() -> Outcome {
-    compare_restored_times(&Release::v0_7(), &release_0_7()?)
-}
-
-fn compare_restored_times(release: &Release, binary: &Path) -> Outcome {
-    let unpacked = release.unpack()?;
-    for case in ARCHIVED_CASES {
-        let fixture = release::Fixture::new(unpacked.path(), case)?;
-        let mut status = fixture.snapshot_command(binary, "status");
-        let status: Value = serde_json::from_str(&succeed(
-            status.arg(fixture.archive_dir()).arg("--write-out=json"),
-        )?)?;
-        let mut history = fixture.snapshot_command(binary, "history");
-        let history: Value = serde_json::from_str(&succeed(
-            history.arg(fixture.archive_dir()).arg("--write-out=json"),
-        )?)?;
-        let ranges = status["ranges"].as_array().context("no ranges")?;
-        let revisions = history["revisions"].as_array().context("no revisions")?;
-        let bounds = ranges.iter().flat_map(|range| [&range["from_time"], &range["to_time"]]);
-        let is_offered = |time: &&Value| {
-            let has_time = |range: &Value| {
-                range["from_time"].as_str() <= time.as_str()
-                    && time.as_str() <= range["to_time"].as_str()
-            };
-            ranges.iter().any(has_time)
-        };
-        let writes = revisions.iter().map(|revision| &revision["time"]).filter(is_offered);
-        assert!(!ranges.is_empty(), "{case} offers no time");
-        for time in bounds.chain(writes) {
-            let time = time.as_str().context("no time")?;
-            let expected = restored_at(&fixture, binary, time)?;
-            assert_eq!(restored_at(&fixture, &current(), time)?, expected, "{case} at {time}");
-        }
-    }
-    Ok(())
-}
-
-/// Restores an archive to a time, and returns the revision.
-fn restored_at(fixture: &release::Fixture, binary: &Path, time: &str) -> anyhow::Result<i64> {
-    let scratch = tempfile::tempdir()?;
-    let mut restore = fixture.snapshot_command(binary, "restore");
-    restore.arg(fixture.archive_dir()).args(["--bump-revision=0", "--to-time", time, "--data-dir"]);
-    let output = succeed(restore.arg(scratch.path().join("data")))?;
-    let (_, rest) = output.split_once("Restored revision ").context("no revision")?;
-    Ok(rest.split(' ').next().unwrap_or_default().parse()?)
-}
-
-#[test]
-fn release_0_3_ignores_snapshots_without_quorum() -> Outcome {
-    let mut it = Fixture::start(&quorate())?;
-    let url = it.server.url();
-    let mut revisions = Vec::new();
-    for snapshot in ["current.db", "stale.db"] {
-        revisions.push(it.put("config", snapshot)?);
-        succeed(&mut it.command(&["save", snapshot, "--archive=archive", "--endpoints", &url]))?;
-    }
-    let links = std::fs::read_dir(it.path("archive/bases"))?.flatten().map(|link| link.path());
-    let last = links.max().context("no link")?;
-    std::fs::rename(&last, last.with_extension("stale"))?;
-
-    for binary in [release_0_2()?, release_0_3()?] {
-        it.binary = binary;
-        assert_eq!(it.ranges()?.len(), 1);
-        succeed(&mut it.command(&["verify", &it.archive]))?;
-        it.assert_restores(&[], revisions[0])?;
-    }
-    Ok(())
+fn recorded_times_restore_as_in_each_release_from_0_4_on() -> Outcome {
+    let releases = Release::all()?;
+    let mut recorded = releases.iter().filter(|release| release.has_targets());
+    recorded.try_for_each(|release| times::check(release, &current()))
 }
 
 #[test]
@@ -230,24 +146,4 @@ fn deletion_finds_the_archive_of_a_released_snapshot() -> Outcome {
     succeed(&mut it.command(&["delete", "saved/2.db"]))?;
     it.binary = released()?;
     it.assert_restores(&[], last).map(drop)
-}
-
-#[test]
-fn release_0_2_refuses_an_encrypted_archive() -> Outcome {
-    let mut it = Fixture::start(&quorate())?;
-    it.variables = vec![("QUORATE_BACKUP_KEY", KEY.to_owned())];
-    let url = it.server.url();
-    succeed(&mut it.command(&["save", "saved.db", "--archive=archive", "--endpoints", &url]))?;
-    it.binary = release_0_2()?;
-    let refusal = ["format 1, encrypted", "use a newer binary"];
-    it.assert_refuses(&[], &refusal)?;
-    for words in [
-        &["follow", "archive", "--endpoints", &url][..],
-        &["verify", "archive"],
-        &["delete", "saved.db", "--archive=archive"],
-    ] {
-        assert_fails(&mut it.command(words), &refusal)?;
-    }
-    assert!(it.path("saved.db").exists());
-    Ok(())
 }

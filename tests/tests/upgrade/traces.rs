@@ -1,4 +1,4 @@
-//! The hints for traces travel beside the Raft messages, where releases up to 0.7 ignore them.
+//! The hints for traces travel beside the Raft messages, where the last release may ignore them.
 
 use anyhow::ensure;
 use quorate_harness::collector::{Collector, attribute};

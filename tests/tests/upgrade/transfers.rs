@@ -4,20 +4,23 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context as _;
-use prost::Message as _;
 use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::load::connect;
 use quorate_harness::login::Login;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::different::save;
+use quorate_harness::process::greeting::greeting;
 use quorate_harness::process::{Ports, Program, START_DEADLINE, Server};
 use quorate_proto::etcdserverpb::MemberAddRequest;
-use quorate_proto::membershippb;
 use quorate_proto::quoratepb::peer_client::PeerClient;
-use quorate_proto::quoratepb::{Greeting, ListMembersRequest, StateHead, StateRequest, StateRow};
+use quorate_proto::quoratepb::{StateHead, StateRequest, StateRow};
 use tonic::Code;
 
 use super::{Outcome, current, quorate, released, replace};
+
+/// Whether the sender compresses, and whether the receiver does.
+const ALL_SETTINGS: [(bool, bool); 4] =
+    [(true, true), (true, false), (false, true), (false, false)];
 
 const VALUES: u8 = 40;
 const VALUE_BYTES: usize = 17_000;
@@ -59,13 +62,11 @@ fn sent_bytes(sender: &mut Server, message: &str) -> anyhow::Result<u64> {
     line["bytes"].as_u64().context("the line has no bytes")
 }
 
-/// Sends a state to a new member, and then to repair that member, with all four combinations of the settings.
-fn transfer_with_all_settings(from: &Path, to: &Path) -> Outcome {
+/// Sends a state to a new member, and then to repair that member, with each of the `settings`.
+fn transfer(from: &Path, to: &Path, settings: &[(bool, bool)]) -> Outcome {
     let (backup, original) = backup()?;
     let expected = Client::open(&original.url())?.all(0)?;
-    for (sender_compresses, receiver_compresses) in
-        [(true, true), (true, false), (false, true), (false, false)]
-    {
+    for &(sender_compresses, receiver_compresses) in settings {
         println!("the sender compresses: {sender_compresses}, the receiver: {receiver_compresses}");
         let mut sender = start_sender(from, sender_compresses, &backup)?;
         assert_eq!(sender.metric("quorate_state_store_compressed")?, f64::from(sender_compresses));
@@ -109,37 +110,29 @@ fn transfer_with_all_settings(from: &Path, to: &Path) -> Outcome {
 }
 
 #[test]
-fn compressed_rows_travel_as_they_are_stored_between_members_of_this_version() -> Outcome {
-    transfer_with_all_settings(&current(), &current())
-}
-
-#[test]
 fn compressed_store_sends_plain_rows_to_the_release() -> Outcome {
-    transfer_with_all_settings(&current(), &released()?)
+    transfer(&current(), &released()?, &[(true, false)])
 }
 
 #[test]
-fn compressed_store_of_the_release_reaches_this_version() -> Outcome {
-    transfer_with_all_settings(&released()?, &current())
+fn state_travels_within_this_version_with_all_settings() -> Outcome {
+    transfer(&current(), &current(), &ALL_SETTINGS)
+}
+
+#[test]
+fn state_reaches_the_release_with_all_settings() -> Outcome {
+    transfer(&current(), &released()?, &ALL_SETTINGS)
+}
+
+#[test]
+fn state_of_the_release_reaches_this_version_with_all_settings() -> Outcome {
+    transfer(&released()?, &current(), &ALL_SETTINGS)
 }
 
 /// Sends a state with one invalid compressed row in the name of `sender`, and returns the refusal.
 async fn send_corrupt_row(sender: &Server, receiver: &Server) -> anyhow::Result<tonic::Status> {
-    let mut of_sender = PeerClient::new(connect(&sender.peer_url()).await?);
-    let list = of_sender.list_members(ListMembersRequest {}).await?.into_inner();
-    let members = list.members.context("no list")?.members.into_iter();
-    let members = members.map(membershippb::Member::decode).collect::<Result<Vec<_>, _>>()?;
-    let (own, others): (Vec<_>, Vec<_>) =
-        members.iter().partition(|member| member.id == list.member_id);
-    let greeting = Greeting {
-        cluster_id: list.cluster_id,
-        from: list.member_id,
-        to: others[0].id,
-        incarnation: own[0].member_attributes.as_ref().context("no attributes")?.incarnation,
-        process_id: list.process_id,
-        ..Greeting::default()
-    };
-    let voters = members.iter().map(|member| member.id).collect();
+    let greeting = greeting(sender, receiver).await?;
+    let voters = vec![greeting.from, greeting.to];
     let head = StateHead { index: 1000, term: 9, voters, revision: 2, ..StateHead::default() };
     let key = [&2_u64.to_be_bytes()[..], b"_", &[0; 8]].concat();
     let compressed = vec![7; 100];

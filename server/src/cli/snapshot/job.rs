@@ -1,13 +1,12 @@
 //! Reads what the operator tells a Job: the variables of [`quorate_proto::jobs`], and the file of `--result`.
 //!
-//! No released operator says "this is a Job" in so many words, so three rules infer that from the names of files. They
+//! No released operator says "this is a Job" in so many words, so two rules infer that from the names of files. They
 //! differ on purpose, because each must work with the Jobs of the oldest operator that needs it:
 //!
 //! | fact | rule | effect |
 //! |---|---|---|
 //! | [`JobSigns::reports_to_kubernetes`] | The report's file has the name `termination-log`. | A command waits for an earlier attempt, and accepts its work. `restore` bumps only with `--bump-revision`, and a restore compresses only with `QUORATE_COMPRESS`. |
 //! | [`JobSigns::has_result_for_kubernetes`] | The file of `--result` has that name. | `last-entry` waits. `save` accepts a snapshot only with both signs. |
-//! | [`JobSettings::is_readable_by_all`] | Its variable is `true`, or is unset while `--result` is exactly [`RESULT_FILE`]. | All users may read a snapshot. |
 
 use std::env::var_os;
 use std::ffi::OsString;
@@ -16,11 +15,10 @@ use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
 use quorate_proto::jobs::{
-    ACCEPT_LINKED_VARIABLE, BUMP_VARIABLE, CHECKS_TARGET_VARIABLE, DATA_BYTES_MAX_VARIABLE,
-    LINEAGE_VARIABLE, LivingNamesakes, NAMESAKES_VARIABLE, OWNER_VARIABLE,
-    READABLE_BY_ALL_VARIABLE, REFUSE_AUTH_VARIABLE, REFUSES_KEY_VARIABLE,
-    REFUSES_PLAINTEXT_VARIABLE, REFUSES_STALE_VARIABLE, REPLACES_VARIABLE, REPORT_VARIABLE,
-    RESULT_FILE,
+    BUMP_VARIABLE, CHECKS_TARGET_VARIABLE, DATA_BYTES_MAX_VARIABLE, LINEAGE_VARIABLE,
+    LivingNamesakes, NAMESAKES_VARIABLE, OWNER_VARIABLE, READABLE_BY_ALL_VARIABLE,
+    REFUSE_AUTH_VARIABLE, REFUSES_KEY_VARIABLE, REFUSES_PLAINTEXT_VARIABLE, REFUSES_STALE_VARIABLE,
+    REPLACES_VARIABLE, REPORT_VARIABLE,
 };
 
 use crate::tools::backup::commands::error::{SnapshotError, failed, restore_refused};
@@ -37,9 +35,7 @@ pub(super) struct JobSettings {
     pub(super) report_file: Option<PathBuf>,
     pub(super) result_file: Option<PathBuf>,
     pub(super) signs: JobSigns,
-    /// The operator of release 0.2 sets no variable for this, but only its Jobs have [`RESULT_FILE`] as `--result`.
     pub(super) is_readable_by_all: bool,
-    pub(super) accepts_linked: bool,
     pub(super) hashes_bump: bool,
     pub(super) refuses_auth: bool,
     pub(super) checks_target: bool,
@@ -63,16 +59,11 @@ impl JobSettings {
             reports_to_kubernetes: report_file.as_deref().is_some_and(is_message),
             has_result_for_kubernetes: result.map(Path::new).is_some_and(is_message),
         };
-        let is_readable_by_all = match var_os(READABLE_BY_ALL_VARIABLE) {
-            Some(value) => value == "true",
-            None => result.is_some_and(|file| file == RESULT_FILE),
-        };
         Self {
             report_file,
             result_file: result.map(PathBuf::from),
             signs,
-            is_readable_by_all,
-            accepts_linked: is_true(ACCEPT_LINKED_VARIABLE),
+            is_readable_by_all: is_true(READABLE_BY_ALL_VARIABLE),
             hashes_bump: is_true(BUMP_VARIABLE),
             refuses_auth: is_true(REFUSE_AUTH_VARIABLE),
             checks_target: is_true(CHECKS_TARGET_VARIABLE),

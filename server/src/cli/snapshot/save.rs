@@ -108,7 +108,6 @@ pub(super) async fn run(
         owner: job.owner()?,
         lineage: &job.lineage,
         signs: job.signs,
-        accepts_linked: job.accepts_linked,
         bump_hasher: job.hashes_bump.then_some(hash_bump as BumpHasher),
     };
     save::save(&Terminal, &request, report).await?;

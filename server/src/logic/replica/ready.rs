@@ -52,7 +52,8 @@ impl Replica {
             Err(StepError::BelowCommitted { index, .. }) if kind == MessageKind::Heartbeat => {
                 return Err(Fatal::Diverged { index });
             }
-            // Peers of release 0.6 and older do not name their voters, so a rolled-back only voter still sends them heartbeats.
+            // Peers of release 0.6 and older do not name their voters. Should the check of their release ever let them
+            // connect, a rolled-back only voter would send them heartbeats.
             // These keep the peers from the election that would reveal the rollback. But a leader has every entry that a member
             // of its term has committed, so only lost writes explain this response. Uncommitted entries prove nothing, because
             // a leader sends them before its sync. Nor does an unlisted sender, which may have been added to a copy of this disk.

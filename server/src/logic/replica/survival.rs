@@ -47,12 +47,6 @@ const ELECTION_TIMEOUTS: u32 = 10;
 /// The processes at one address that a survivor waits for, before it assumes a crash loop.
 const STARTS_MAX: u32 = 3;
 
-/// The election timeouts for which a starting process of release 0.2 or older counts.
-///
-/// Such a process gives the same response while it replays its WAL, and while it waits on an empty disk. The second
-/// state lasts until the survivor serves, so only a time limit lets that recovery finish.
-const OLD_RELEASE_TIMEOUTS: u32 = 600;
-
 /// The election timeouts for which a survivor that has rejoined waits for a quorum. This outlasts stale DNS records.
 const REJOIN_TIMEOUTS: u32 = 600;
 
@@ -220,7 +214,7 @@ struct Process {
     running_since: Option<Duration>,
     first_seen: Duration,
     last_seen: Duration,
-    /// The process has missed a round.
+    /// A series of refusals has missed a round.
     was_silent: bool,
     /// The process runs, and the survivor has begun its election timeouts again for it.
     had_election: bool,
@@ -311,12 +305,8 @@ impl SurvivorWait {
         if is_over && reasons.is_empty() { Verdict::Leave } else { Verdict::Wait(reasons) }
     }
 
-    /// Records which processes and which refusals have ended.
+    /// Records which series of refusals have ended.
     fn see_silence(&mut self, round: &PeerRound) {
-        let silent = self.peers.iter_mut().filter(|(at, _)| !round.states.contains_key(*at));
-        for process in silent.filter_map(|(_, starts)| starts.last.as_mut()) {
-            process.was_silent = true;
-        }
         for (address, refusals) in &mut self.refusals {
             let is_ongoing = matches!(round.states.get(address), Some(PeerState::Refused(_)));
             refusals.last.iter_mut().for_each(|series| series.was_silent |= !is_ongoing);
@@ -403,16 +393,8 @@ impl SurvivorWait {
     /// Returns the reason to wait for a starting process, if it counts.
     fn see_starting(&mut self, address: &str, id: Option<u64>, now: Duration) -> Option<String> {
         let starts = self.peers.entry(address.to_owned()).or_default();
-        // Without an ID, only a missed round reveals a restart.
-        let is_same = |last: &Process| {
-            last.running_since.is_none() && last.id == id && (id.is_some() || !last.was_silent)
-        };
-        let age = starts.see(starts.last.as_ref().is_some_and(is_same), id, now).age();
-        let is_overdue =
-            id.is_none() && age > self.election_timeout.saturating_mul(OLD_RELEASE_TIMEOUTS);
-        if is_overdue {
-            return None;
-        }
+        let is_same = |last: &Process| last.running_since.is_none() && last.id == id;
+        starts.see(starts.last.as_ref().is_some_and(is_same), id, now);
         if starts.is_crash_loop(self.election_timeout) {
             return self.last_chance(address);
         }
@@ -420,7 +402,7 @@ impl SurvivorWait {
         Some(match id {
             Some(_) => format!("the member at {address} is starting"),
             None => format!(
-                "the member at {address} is starting with an older release; if its disk is empty, stop that member"
+                "the member at {address} is starting with an older release; if its disk is empty or it keeps exiting, stop that member"
             ),
         })
     }
@@ -658,10 +640,10 @@ mod tests {
     }
 
     #[test]
-    fn older_release_delays_for_a_bounded_time() {
+    fn survivor_waits_for_an_older_release_until_it_is_stopped() {
         let old = || Some(PeerState::Starting { process_id: None, data: PeerData::Unknown });
-        assert_eq!(leaves_at(&[&|_| old()]), Some(610));
-        assert_eq!(leaves_at(&[&|second| old().filter(|_| second % 5 < 4)]), Some(24));
+        assert_eq!(leaves_at(&[&|_| old()]), None);
+        assert_eq!(leaves_at(&[&|second| old().filter(|_| second <= 100)]), Some(110));
     }
 
     #[test]

@@ -1,13 +1,14 @@
 //! The checks that a caller passes before its messages count, and the refusals that the caller logs.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use quorate_proto::quoratepb::Greeting;
 use tonic::{Code, Status};
 
 use super::identity::Unverified;
-use super::{Peer, Peers, Shared, level};
+use super::{Peer, Peers, Shared, level, release};
 use crate::member::runtime::handle::{Handle, Stop};
 
 /// The details of refusals on which the caller acts. The code alone would not do: a proxy between the members also
@@ -16,21 +17,63 @@ pub(super) const REMOVED: &[u8] = b"quorate: removed";
 pub(super) const DATA_LOST: &[u8] = b"quorate: data lost";
 pub(super) const COPY: &[u8] = b"quorate: copy";
 
+/// The RPC of a greeting.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Call {
+    Raft,
+    Other,
+}
+
+/// The role in which this member hears a caller.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Admitted {
+    AsPeer,
+    /// The caller's release is too old. Its messages count only as the proof that this member was rolled back.
+    AsWitness,
+}
+
 impl Peers {
     /// Checks a caller. Call this for every request, because the member list and the process at a URL change.
     ///
     /// # Errors
     /// The refusal for the caller.
-    pub(super) async fn admit(&self, greeting: &Greeting, handle: &Handle) -> Result<(), Status> {
+    pub(super) async fn admit(
+        &self,
+        greeting: &Greeting,
+        call: Call,
+        handle: &Handle,
+    ) -> Result<Admitted, Status> {
+        let release = self.check_release(greeting, handle);
+        let may_be_witness = call == Call::Raft && handle.status().raft.is_only_voter.load(Relaxed);
+        if !may_be_witness {
+            release.clone()?;
+        }
+        // An old caller gets no other refusal than that of its release, because the others can make it exit.
+        match (release, self.check_identity(greeting, handle).await) {
+            (Ok(()), identity) => identity.map(|()| Admitted::AsPeer),
+            (Err(_), Ok(())) => Ok(Admitted::AsWitness),
+            (Err(refusal), Err(_)) => Err(refusal),
+        }
+    }
+
+    /// Refuses a caller whose release is too old. Call this before [`Peers::find_caller`].
+    pub(super) fn check_release(&self, greeting: &Greeting, handle: &Handle) -> Result<(), Status> {
+        let Greeting { cluster_id, from, .. } = *greeting;
+        // An upgrade would not help a caller of another cluster, or a removed one.
+        if cluster_id != self.shared.cluster_id || release::check(from, &greeting.version).is_ok() {
+            return Ok(());
+        }
+        if handle.expulsion(from, greeting.incarnation) == Some(Stop::Removed) {
+            let text = format!("member {from:x} was removed from the cluster; stop that process");
+            return Err(Status::failed_precondition(text));
+        }
+        self.shared.caller_gate.check(greeting)
+    }
+
+    async fn check_identity(&self, greeting: &Greeting, handle: &Handle) -> Result<(), Status> {
         let peer = self.find_caller(greeting, handle)?;
         let verified = self.verify(&peer, greeting, handle).await;
         verified.map_err(|why| refuse_unverified(why, peer.id, &peer.listed_urls(handle)))?;
-        // The caller has dialed the listed URL of this member. Release 0.1 dials other addresses only after a greeting
-        // from there, and this process greets that release only once it is verified.
-        let Shared { own_process, process_id, .. } = &*self.shared;
-        if own_process.get() != Some(*process_id) {
-            own_process.set(*process_id);
-        }
         // This member may have applied entries while it called back.
         check_expulsion(greeting, handle)
     }
@@ -87,7 +130,7 @@ impl Peers {
 }
 
 /// Returns the refusal for a process that claims to be the member `id`, which is listed at `urls`.
-pub(super) fn refuse_unverified(why: Unverified, id: u64, urls: &[String]) -> Status {
+fn refuse_unverified(why: Unverified, id: u64, urls: &[String]) -> Status {
     let urls = urls.join(",");
     if why == Unverified::Unreachable {
         return Status::unavailable(format!(

@@ -1,5 +1,5 @@
 //! The link to one peer: a stream for urgent messages, and one for entries on a connection of its own. Both are opened again
-//! whenever one of them breaks, for as long as the peer is a member. A release up to 0.3 gets all messages on the first stream.
+//! whenever one of them breaks, for as long as the peer is a member.
 //!
 //! Two streams are safe, because both pass the same checks of `identity`, and Raft allows any order of messages. A heartbeat
 //! commits only entries that its receiver has acknowledged, and a response confirms only the round that it names. Entries keep
@@ -22,18 +22,18 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
-use super::admission::{COPY, DATA_LOST, REMOVED, refuse_unverified};
-use super::identity::{UNKNOWN_PROCESS, listed_in};
+use super::admission::{COPY, DATA_LOST, REMOVED};
+use super::identity::listed_in;
 use super::outgoing::{self, QueuedRequest, call_raft};
 use super::queue::Lane;
 use super::restored::SHUNNED;
 use super::security::Dial;
 use super::{
-    ANSWER_BYTES_MAX, Connected, Peer, Peers, SILENCE_MAX, beat, disks, level, progress, reports,
-    rollback,
+    ANSWER_BYTES_MAX, Connected, Peer, Peers, SILENCE_MAX, beat, disks, level, progress, release,
+    reports, rollback,
 };
 use crate::config::is_same_address;
-use crate::logic::replica::Event;
+use crate::logic::replica::{Event, needs_several_voters};
 use crate::member::net::seldom;
 use crate::member::runtime::handle::{Handle, Stop};
 use crate::telemetry::status_reason;
@@ -46,6 +46,8 @@ const REQUESTS_AHEAD: usize = 2;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time between two attempts of a copy. Each attempt costs the original cluster a connection.
 const COPY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time for which a stream to an only voter of an old release stays open.
+const WITNESS_TIME: Duration = Duration::from_secs(1);
 /// The most reasons for failed attempts that are remembered, so that none is logged twice.
 const LOGGED_REASONS_MAX: usize = 16;
 /// Time between two measurements of the round trip, as in etcd.
@@ -90,7 +92,6 @@ pub(super) async fn run(peers: Peers, peer: Arc<Peer>, handle: Handle) {
             peer.counts.disconnected.inc();
             logged.clear();
         }
-        peer.process.connection_lost();
         peer.counts.sent_failures.inc();
         peer.queue.clear();
         handle.queue().push_event(Event::PeerConnection { id: peer.id, is_open: false });
@@ -117,19 +118,10 @@ async fn identify(
     if called.is_new {
         return Err(Status::unavailable("the peer has not joined the cluster yet"));
     }
+    release::check_list(peer.id, &called)?;
     // Any other process refuses the greeting, and says why.
     if peers.is_from(&called, peer.id) {
         peer.process.set(called.process_id);
-        // Release 0.1 would accept a copy, so this process checks itself.
-        if called.process_id == UNKNOWN_PROCESS
-            && let Err(why) = peers.verify_self().await
-        {
-            return Err(refuse_unverified(
-                why,
-                peers.shared.member_id,
-                &peers.shared.own_urls.read(),
-            ));
-        }
     }
     Ok((called, rollback::read_voters(&metadata)))
 }
@@ -157,7 +149,7 @@ struct Stream {
 struct Link {
     url: String,
     first: Stream,
-    entries: Option<Stream>,
+    entries: Stream,
 }
 
 impl Link {
@@ -165,7 +157,7 @@ impl Link {
         Connected {
             lost: lost.clone(),
             channel: self.first.channel.clone(),
-            bulk_channel: self.entries.as_ref().unwrap_or(&self.first).channel.clone(),
+            bulk_channel: self.entries.channel.clone(),
             url: self.url[..].into(),
             apply_level: self.first.accepted.apply_level,
             takes_compressed_rows: self.first.accepted.takes_compressed_rows,
@@ -179,7 +171,7 @@ type Replies = Streaming<RaftReply>;
 /// The replies of the streams of a link.
 struct LinkReplies {
     first: Replies,
-    entries: Option<Replies>,
+    entries: Replies,
     /// The stream for entries of the former link, until the peer has taken all of them.
     former_entries: Option<Replies>,
 }
@@ -215,7 +207,7 @@ impl Sender<'_> {
         peer.disowns.store(false, Ordering::Relaxed);
         peer.counts.is_connected.set(1);
         loop {
-            let entries = link.entries.as_ref().zip(replies.entries.as_mut());
+            let entries = (&link.entries, &mut replies.entries);
             let (next, mut next_replies) = tokio::select! {
                 biased;
                 () = peer.process.replaced(link.first.called.process_id) => return Err(replaced()),
@@ -232,7 +224,7 @@ impl Sender<'_> {
                 .await
                 .map_err(|_| closed_by_peer())?;
             ended.map_err(|status| self.refused(&called, status))?;
-            next_replies.former_entries = replies.former_entries.or(replies.entries);
+            next_replies.former_entries = replies.former_entries.or(Some(replies.entries));
             (link, replies) = (next, next_replies);
         }
     }
@@ -260,10 +252,9 @@ impl Sender<'_> {
     /// Sends entries on their own stream, after those of the former link, for as long as the peer reports progress.
     async fn carry_entries(
         &self,
-        entries: Option<(&Stream, &mut Replies)>,
+        (stream, replies): (&Stream, &mut Replies),
         former: &mut Option<Replies>,
     ) -> Result<(), Failure> {
-        let Some((stream, replies)) = entries else { return std::future::pending().await };
         let forward = async {
             if let Some(replies) = former {
                 self.follow_reports(&stream.called, replies).await?;
@@ -295,25 +286,19 @@ impl Sender<'_> {
     }
 
     async fn open_link(&self, url: &str) -> Result<(Link, LinkReplies), Failure> {
-        let (first, first_replies) = self.open(url, Lane::All).await?;
-        let mut link = Link { url: url.to_owned(), first, entries: None };
-        let mut replies = LinkReplies { first: first_replies, entries: None, former_entries: None };
-        if link.first.lane == Lane::Urgent {
-            // This connection has no pings that would end the wait.
-            let opened = timeout(2 * SILENCE_MAX, self.open(url, Lane::Entries)).await;
-            let (entries, entry_replies) =
-                opened.map_err(|elapsed| format!("{url}: {elapsed}"))??;
-            if entries.called.process_id != link.first.called.process_id {
-                return Err(replaced());
-            }
-            link.entries = Some(entries);
-            replies.entries = Some(entry_replies);
+        let (first, first_replies) = self.open(url, Lane::Urgent).await?;
+        // This connection has no pings that would end the wait.
+        let opened = timeout(2 * SILENCE_MAX, self.open(url, Lane::Entries)).await;
+        let (entries, entry_replies) = opened.map_err(|elapsed| format!("{url}: {elapsed}"))??;
+        if entries.called.process_id != first.called.process_id {
+            return Err(replaced());
         }
-        Ok((link, replies))
+        let replies =
+            LinkReplies { first: first_replies, entries: entry_replies, former_entries: None };
+        Ok((Link { url: url.to_owned(), first, entries }, replies))
     }
 
-    /// Opens a stream. This resolves the host name again, because the address of a pod changes. A stream for all
-    /// messages becomes one for urgent messages if the peer can report the progress of a second stream.
+    /// Opens a stream. This resolves the host name again, because the address of a pod changes.
     ///
     /// The address from which a peer calls is never dialed, even while DNS is stale: the caller may be a copy.
     async fn open(&self, url: &str, lane: Lane) -> Result<(Stream, Replies), Failure> {
@@ -321,7 +306,7 @@ impl Sender<'_> {
         let at_url = |error| Failure::from(format!("{url}: {error}"));
         let dial = match lane {
             Lane::Entries => peers.security().dial_without_pings(url),
-            Lane::Urgent | Lane::All => peers.security().dial(url),
+            Lane::Urgent => peers.security().dial(url),
         };
         let dial = dial.map_err(at_url)?;
         let connector = dial.connector.clone().with(|options| {
@@ -353,12 +338,28 @@ impl Sender<'_> {
                 return Err(if is_shunned { SHUNNED.to_owned().into() } else { refused(status) });
             }
         };
-        let has_reports = progress::is_announced(response.metadata());
-        let lane = if lane == Lane::All && has_reports { Lane::Urgent } else { lane };
         let mut replies = response.into_inner();
         let accepted = replies.message().await.map_err(refused)?.ok_or_else(closed_by_peer)?;
+        if let Err(refusal) = release::check(peer.id, &accepted.version) {
+            if voters == [peer.id] {
+                // Most members have nothing to send, so the timeout is the usual end.
+                let _ = timeout(WITNESS_TIME, self.bear_witness(requests, replies)).await;
+            }
+            return Err(refusal.into());
+        }
         level::check(peer.id, accepted.apply_level, handle.level().get())?;
         Ok((Stream { lane, dial, channel, called, voters, accepted, requests }, replies))
+    }
+
+    /// Sends the next heartbeats or vote requests to an only voter of an old release, which exits if it was rolled back.
+    async fn bear_witness(&self, requests: mpsc::Sender<QueuedRequest>, mut replies: Replies) {
+        let queued = self.peer.queue.take(Lane::Urgent, REQUEST_BYTES).await;
+        let mut messages = queued.unwrap_or_default();
+        messages.retain(|message| needs_several_voters(message.kind()));
+        // Both fail only if the connection is lost. The peer ends its side once it has taken the messages.
+        let _ = requests.send(QueuedRequest { messages, ..Default::default() }).await;
+        drop(requests);
+        let _ = replies.message().await;
     }
 
     /// Acts on a refusal by the process that answered with `called`.
@@ -461,7 +462,7 @@ async fn measure_round_trips(
     loop {
         pings.tick().await;
         let sent = Instant::now();
-        // HTTP/2 notices a dead connection. An older peer does not know this call.
+        // HTTP/2 notices a dead connection.
         if reports::ping(&mut client, peer.id, handle).await.is_ok() {
             peer.counts.round_trip_seconds.observe(sent.elapsed().as_secs_f64());
         }

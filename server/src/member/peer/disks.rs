@@ -1,6 +1,6 @@
 //! Fetches the reports on the peers' disks.
 //!
-//! A report is metadata of the reply to `Ping`. Release 0.2 sends no such metadata, and ignores it. A member asks on its
+//! A report is metadata of the reply to `Ping`. A member asks on its
 //! own connection to the listed URL, so a copy of a peer cannot report in that peer's name.
 
 use std::convert::Infallible;

@@ -15,9 +15,6 @@
 //! A member remembers one process per peer, and checks every batch of messages against that process. Once another
 //! process answers at the URL, the streams from and to the former process are closed.
 //!
-//! Release 0.1 has no process IDs: all its processes are [`UNKNOWN_PROCESS`]. So such a caller is accepted only while
-//! the process at the URL is of that release too.
-//!
 //! This protects against accidents. Only TLS authenticates a caller.
 
 use std::sync::atomic::Ordering;
@@ -31,9 +28,6 @@ use super::{ANSWER_BYTES_MAX, Peer, Peers, SILENCE_MAX, convert};
 use crate::config::is_same_address;
 use crate::logic::state_machine::Member;
 use crate::member::runtime::handle::Handle;
-
-/// The process ID of a release that sends none.
-pub(super) const UNKNOWN_PROCESS: u64 = 0;
 
 /// The process that last answered at the listed URL of a peer.
 #[derive(Default)]
@@ -75,11 +69,6 @@ impl ListedProcess {
     /// Records the process that has just answered at the listed URL.
     pub(super) fn set(&self, process_id: u64) {
         self.0.send_replace(Some(process_id));
-    }
-
-    /// Stops accepting callers without a process ID, because the next process at the URL may have an ID.
-    pub(super) fn connection_lost(&self) {
-        self.0.send_if_modified(|listed| listed.take_if(|id| *id == UNKNOWN_PROCESS).is_some());
     }
 
     /// Waits until a process other than `process_id` has answered at the listed URL.
@@ -127,20 +116,9 @@ impl Peers {
         peer.process.verify(greeting.process_id, call_back).await
     }
 
-    /// Checks that this process is the one at the listed URL of this member.
-    ///
-    /// Silence at that URL proves nothing, because the original of a copy may be restarting. A member that cannot reach
-    /// its own URL is verified by the first call of a peer instead: see [`Peers::admit`].
-    pub(super) async fn verify_self(&self) -> Result<(), Unverified> {
-        let shared = &self.shared;
-        let urls = shared.own_urls.read().clone();
-        shared.own_process.verify(shared.process_id, self.process_at(shared.member_id, urls)).await
-    }
-
     /// Returns whether `reply` is from a process that runs the member `id` of this cluster.
     pub(super) fn is_from(&self, reply: &ListMembersReply, id: u64) -> bool {
-        let is_member = reply.member_id == id || reply.process_id == UNKNOWN_PROCESS;
-        is_member && reply.cluster_id == self.shared.cluster_id && !reply.is_new
+        reply.member_id == id && reply.cluster_id == self.shared.cluster_id && !reply.is_new
     }
 
     /// Returns the member list of the process that has sent `greeting`, if it answers at its listed URL.
@@ -257,15 +235,5 @@ mod tests {
         assert_eq!(verify(7, None).await, Err(Unverified::Unreachable), "the original restarts");
         assert_eq!(verify(6, Some(6)).await, Ok(()));
         assert_eq!(verify(5, Some(6)).await, Err(Unverified::OtherProcess));
-    }
-
-    #[tokio::test]
-    async fn old_caller_needs_old_process_at_url() {
-        let listed = ListedProcess::default();
-        let verify = |answering| listed.verify(UNKNOWN_PROCESS, ready(answering));
-        assert_eq!(verify(Some(UNKNOWN_PROCESS)).await, Ok(()));
-        listed.connection_lost();
-        assert_eq!(verify(None).await, Err(Unverified::Unreachable));
-        assert_eq!(verify(Some(5)).await, Err(Unverified::OtherProcess));
     }
 }

@@ -15,6 +15,7 @@
 //! bounded. When it is full, messages are dropped, and raft learns once that the peer is unreachable.
 //!
 //! A member sends only to listed peer URLs, and accepts only the processes that answer there: see `identity`.
+//! It exchanges no data with a peer that is more than one release older: see `release`.
 //! With TLS, `security` first checks that a caller has the certificate of a peer.
 
 mod admission;
@@ -33,6 +34,7 @@ mod pages;
 mod port;
 mod progress;
 mod queue;
+mod release;
 mod renewals;
 mod repair;
 mod reports;
@@ -51,7 +53,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use quorate_proto::quoratepb::peer_client::PeerClient;
-use quorate_proto::quoratepb::{AskRequest, Greeting, ListMembersRequest};
+use quorate_proto::quoratepb::{AskRequest, Greeting};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
@@ -62,15 +64,16 @@ use crate::config::is_same_address;
 use crate::logic::consensus::Message;
 use crate::logic::state_machine::{Lineage, Member};
 use crate::member::runtime::handle::{
-    Asked, AskedLevel, AskedSchemes, Capture, PeerNetwork, Question, RequestError,
+    Asked, AskedSchemes, Capture, PeerNetwork, Question, RequestError,
 };
 use crate::storage::data_dir::APPLY_LEVEL;
 use crate::telemetry::{Metrics, Parent, stages};
 
 use counts::PeerCounts;
 use exit::ExitDetector;
-use identity::{NewerUrls, UNKNOWN_PROCESS};
+use identity::NewerUrls;
 use queue::Queue;
+use release::CallerGate;
 use renewals::Renewals;
 
 pub(crate) use admission::is_expulsion;
@@ -105,8 +108,7 @@ struct Shared {
     incarnation: u64,
     /// Distinguishes this process from one on a copy of the data directory.
     process_id: u64,
-    /// The process at `own_urls`.
-    own_process: ListedProcess,
+    caller_gate: CallerGate,
     /// Describes the snapshot from which the data directory was restored.
     restored_from: OnceLock<String>,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
@@ -147,7 +149,7 @@ struct Peer {
 #[derive(Clone)]
 struct Connected {
     channel: Channel,
-    /// The connection for entries and state snapshots. For a release up to 0.3, it is the same as `channel`.
+    /// The connection for entries and state snapshots.
     bulk_channel: Channel,
     /// Cancelled once the link has failed. `bulk_channel` has no pings that would end its calls.
     lost: CancellationToken,
@@ -155,7 +157,7 @@ struct Connected {
     /// The highest level that the peer's binary supports.
     apply_level: u32,
     takes_compressed_rows: bool,
-    /// `None` for a release up to 0.8, which gets each renewal as a question of its own.
+    /// `None` for release 0.8, which gets each renewal as a question of its own.
     renewals: Option<Arc<Renewals>>,
 }
 
@@ -165,9 +167,9 @@ impl Peers {
             cluster_id,
             member_id: own.id,
             incarnation: own.incarnation,
-            // The keys of a `RandomState` come from the system's random numbers.
-            process_id: RandomState::new().hash_one(own.id).max(UNKNOWN_PROCESS + 1),
-            own_process: ListedProcess::default(),
+            // The keys of a `RandomState` come from the system's random numbers. Peers take 0 for release 0.1.
+            process_id: RandomState::new().hash_one(own.id).max(1),
+            caller_gate: CallerGate::default(),
             restored_from: OnceLock::new(),
             peers: RwLock::default(),
             metrics,
@@ -253,7 +255,7 @@ impl Peers {
             cluster_id,
             from: member_id,
             to,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: release::VERSION.to_owned(),
             peer_urls: self.shared.own_urls.read().clone(),
             apply_level: APPLY_LEVEL,
             // Only a state snapshot has data that needs a level.
@@ -325,17 +327,6 @@ impl PeerNetwork for Peers {
         self.call_ask(member_id, question, parent)
     }
 
-    fn apply_level(&self, member_id: u64) -> AskedLevel {
-        let channel = self.channel_to(member_id);
-        Box::pin(async move {
-            let mut client = PeerClient::new(channel?).max_decoding_message_size(ANSWER_BYTES_MAX);
-            let reply =
-                tokio::time::timeout(SILENCE_MAX / 2, client.list_members(ListMembersRequest {}))
-                    .await;
-            Some(reply.ok()?.ok()?.into_inner().apply_level)
-        })
-    }
-
     fn dialed_schemes(&self, member_id: u64) -> AskedSchemes {
         if member_id == self.shared.member_id {
             let own = self.shared.security.get().map(|security| security.dialed_schemes());
@@ -347,6 +338,10 @@ impl PeerNetwork for Peers {
 
     fn set_lineage(&self, lineage: Lineage) {
         *self.shared.lineage.write() = Some(lineage);
+    }
+
+    fn refuses_old_peer(&self) -> bool {
+        self.shared.caller_gate.is_refusing()
     }
 
     fn connections_of_old_scheme(&self) -> usize {

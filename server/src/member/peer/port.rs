@@ -37,6 +37,7 @@ use tokio_util::either::Either;
 use tonic::Status;
 use tonic::codegen::Service as _;
 
+use super::admission::Call;
 use super::callers::Invitation;
 use super::progress::Arrivals;
 use super::repair::TICKET_KEY;
@@ -262,9 +263,10 @@ async fn route(
     if !slot.is_exempt() && GREETED.contains(&method) {
         let ticket = request.headers().get(TICKET_KEY);
         let is_awaited = ticket.is_some_and(|ticket| service.awaited.has_ticket(ticket.as_bytes()));
+        let call = if method == "/Raft" { Call::Raft } else { Call::Other };
         let admitted = async {
             if !is_awaited {
-                service.member()?.check(request.body_mut().greeting().await).await?;
+                service.member()?.check(request.body_mut().greeting().await, call).await?;
             }
             Ok::<_, Status>(())
         };

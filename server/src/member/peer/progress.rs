@@ -4,8 +4,8 @@
 //! no pings. Its receiver *reports progress* instead: it sends a `RaftReply` whenever bytes have arrived, at most once in
 //! [`REPORT_INTERVAL`]. A sender without entries sends empty requests, so reports stop only if the connection is dead.
 //!
-//! Releases up to 0.3 take such a reply for the end of the stream. So a caller asks for reports by metadata, and only if the
-//! response to its first stream has the same metadata.
+//! A caller asks for reports by metadata, because on its stream for urgent messages a further reply means the end. A caller
+//! of release 0.8 opens a stream for entries only if the response to its first stream has the same metadata.
 
 use std::convert::Infallible;
 use std::sync::Arc;

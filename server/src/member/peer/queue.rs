@@ -28,8 +28,6 @@ pub(super) struct Queue {
 pub(super) enum Lane {
     Urgent,
     Entries,
-    /// Both kinds, for a peer with a single connection.
-    All,
 }
 
 #[derive(Default)]
@@ -96,10 +94,9 @@ impl Queue {
                     return Some(messages);
                 }
             }
-            tokio::select! {
-                biased;
-                () = self.urgent_arrived.notified(), if lane != Lane::Entries => {}
-                () = self.entries_arrived.notified(), if lane != Lane::Urgent => {}
+            match lane {
+                Lane::Urgent => self.urgent_arrived.notified().await,
+                Lane::Entries => self.entries_arrived.notified().await,
             }
         }
     }
@@ -140,7 +137,6 @@ impl Lanes {
         match lane {
             Lane::Urgent => self.urgent.pop_front(),
             Lane::Entries => self.entries.pop_front(),
-            Lane::All => self.urgent.pop_front().or_else(|| self.entries.pop_front()),
         }
     }
 }

@@ -35,7 +35,7 @@ use super::admission::{COPY, refusal};
 use super::progress::Arrivals;
 use super::service::{Member, Service, starting_state};
 use super::state::{self, Destination, StateStorage};
-use super::{PeerServer, Peers, SILENCE_MAX, level};
+use super::{PeerServer, Peers, SILENCE_MAX, level, release};
 use crate::logic::replica::{PeerData, PeerState};
 use crate::member::runtime::handle::Handle;
 use crate::member::runtime::repair::StoreReport;
@@ -129,7 +129,8 @@ impl PeerServer {
         *self.service.awaited.0.lock() = None;
         let arrived = arrived?;
         let head = state::head_from_wire(arrived.first.head.clone()).ok_or_else(silent)?;
-        let level = arrived.first.greeting.as_ref().map_or(0, |greeting| greeting.level);
+        let Greeting { version, level, .. } = arrived.first.greeting.clone().unwrap_or_default();
+        release::check(donor_id, &version)?;
         level::check(own.shared.member_id, APPLY_LEVEL, level)?;
         Ok(Donation { head, level, arrived, request })
     }
@@ -145,6 +146,7 @@ impl RepairRpc for Service {
         let DonateRequest { greeting, ticket, takes_compressed_rows } = request.into_inner();
         // Without URLs, an unknown caller cannot become a guest.
         let greeting = Greeting { peer_urls: Vec::new(), ..greeting.unwrap_or_default() };
+        peers.check_release(&greeting, handle)?;
         let peer = peers.find_caller(&greeting, handle)?;
         if handle.members().iter().all(|member| member.id != peer.id) {
             return Err(Status::unavailable("the peer does not list this member yet"));
@@ -212,15 +214,15 @@ impl Peers {
         Err(if original_runs { refusal(text, COPY) } else { Status::unavailable(text) })
     }
 
-    /// Asks each connected peer for its report. A release up to 0.4 responds without one.
-    pub(crate) async fn store_reports(&self) -> BTreeMap<u64, Option<StoreReport>> {
+    /// Asks each connected peer for its report.
+    pub(crate) async fn store_reports(&self) -> BTreeMap<u64, StoreReport> {
         let mut asked = JoinSet::new();
         for (&id, peer) in self.shared.peers.read().iter() {
             let Some(connected) = peer.channel.read().clone() else { continue };
             asked.spawn(async move {
                 let mut client = PeerClient::new(connected.channel);
                 let reply = timeout(SILENCE_MAX / 2, client.ping(PingRequest {})).await;
-                Some((id, read_report(reply.ok()?.ok()?.metadata())))
+                Some((id, read_report(reply.ok()?.ok()?.metadata())?))
             });
         }
         asked.join_all().await.into_iter().flatten().collect()

@@ -16,6 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use super::admission::{Admitted, Call};
 use super::callers::{Callers, Invitation};
 use super::counts::PeerCounts;
 use super::exit::InboundStream;
@@ -24,7 +25,8 @@ use super::progress::{self, Arrivals};
 use super::repair::{self, Awaited, TICKET_KEY};
 use super::state::{self, Receiver, StateStorage};
 use super::{
-    PeerSecurity, Peers, SILENCE_MAX, Shared, connection, convert, disks, level, port, reports,
+    PeerSecurity, Peers, SILENCE_MAX, Shared, connection, convert, disks, level, port, release,
+    reports,
 };
 use crate::config::ListenAddr;
 use crate::logic::consensus::Message;
@@ -205,10 +207,14 @@ pub(super) struct Member {
 
 impl Member {
     /// Checks the greeting of a first request.
-    pub(super) async fn check(&self, greeting: Option<Greeting>) -> Result<Greeting, Status> {
+    pub(super) async fn check(
+        &self,
+        greeting: Option<Greeting>,
+        call: Call,
+    ) -> Result<Greeting, Status> {
         let greeting =
             greeting.ok_or_else(|| Status::invalid_argument("the request has no greeting"))?;
-        self.peers.admit(&greeting, &self.handle).await.inspect_err(|status| {
+        self.peers.admit(&greeting, call, &self.handle).await.inspect_err(|status| {
             // The caller tries again all the time, and logs the reason once.
             let (peer_id, reason) = (format!("{:x}", greeting.from), status.message());
             tracing::debug!(peer_id, reason, "refused a peer");
@@ -268,7 +274,7 @@ impl Member {
     ) -> Result<(), Status> {
         level::follow(greeting.to, request.level, &self.handle).await?;
         // This member may have learned more since the greeting.
-        self.peers.admit(greeting, &self.handle).await?;
+        let admitted = self.peers.admit(greeting, Call::Raft, &self.handle).await?;
         if request.lineage.is_some() {
             self.handle.take_lineage(
                 greeting.from,
@@ -285,7 +291,11 @@ impl Member {
                 let text = format!("the message claims to be from member {:x}", message.from());
                 return Err(Status::invalid_argument(text));
             }
-            if !*is_witness_known && self.handle.may_prove_rollback(&message) {
+            let may_prove_rollback = self.handle.may_prove_rollback(&message);
+            if admitted == Admitted::AsWitness && !may_prove_rollback {
+                continue;
+            }
+            if !*is_witness_known && may_prove_rollback {
                 *is_witness_known = Box::pin(self.peers.ask_witness(greeting, &self.handle)).await;
             }
             let acknowledged_index = message.acknowledged_index();
@@ -316,12 +326,12 @@ impl PeerRpc for Service {
         let reports = progress::is_announced(request.metadata()).then_some(arrivals_of(&request));
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap_or_default();
-        let greeting = member.check(first.greeting).await?;
+        let greeting = member.check(first.greeting, Call::Raft).await?;
         member.peers.refuse_leftover(&greeting, &member.handle).await?;
         reports::take_quota(greeting.from, greeting.quota, &member.handle);
         let (replies, outgoing) = mpsc::channel(2);
         let accepted = RaftReply {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: release::VERSION.to_owned(),
             apply_level: APPLY_LEVEL,
             takes_compressed_rows: true,
             takes_renewal_batches: true,
@@ -364,7 +374,7 @@ impl PeerRpc for Service {
         let member = self.member()?;
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap_or_default();
-        member.check(first.greeting.clone()).await?;
+        member.check(first.greeting.clone(), Call::Other).await?;
         // A cancelled call must not drop the open file on this thread, so the work has a task of its own.
         let service = self.clone();
         let receiving = tokio::spawn(async move {
@@ -427,7 +437,7 @@ impl PeerRpc for Service {
         let parent = request.metadata().get_bin(TRACE_KEY).and_then(|value| value.to_bytes().ok());
         let AskRequest { greeting, question } = request.into_inner();
         let member = self.member()?;
-        member.check(greeting).await?;
+        member.check(greeting, Call::Other).await?;
         let question = question
             .and_then(convert::question_from)
             .ok_or_else(|| Status::unimplemented("this version does not know the question"))?;

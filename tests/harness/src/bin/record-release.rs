@@ -12,6 +12,7 @@ use quorate_harness::process::disk::Disk;
 use quorate_harness::process::{START_DEADLINE, Server, locate};
 use quorate_harness::release::{
     Client, Fixture, KilledOnDrop, Release, copy, increments, jobs, repairs, run, surface, targets,
+    times,
 };
 
 /// This key protects nothing else.
@@ -65,6 +66,9 @@ fn main() -> anyhow::Result<()> {
         jobs::record(&binary, work.path())?;
     }
     release.pack(work.path())?;
+    if release.has_targets() {
+        times::record(&release, &binary)?;
+    }
     record_surface(&release, &binary, &source)?;
     print!("{}", run("du", &[&"-h", &release.archive_path()])?);
     Ok(())

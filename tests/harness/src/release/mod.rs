@@ -4,6 +4,8 @@
 //! list.txt               the released commits, oldest first
 //! COMMIT.surface.txt     one line for each flag, default, metric, label, exit code, CRD field, chart value and peer RPC
 //!                        that no earlier release had
+//! COMMIT.times.txt       the revisions to which the release restored the times of its archives; see `times`
+//! in-turn.tar.xz         data directories that two releases wrote in turn; see `in-turn.md`
 //! COMMIT.tar.xz          CASE/m0           a data directory that the released binary wrote
 //!                        CASE/contents     the keys, history, leases and users that the released binary served from it
 //!                        users/archive     the archive of that case, with a second base in `users/snapshot.db`
@@ -24,6 +26,7 @@ pub mod jobs;
 pub mod repairs;
 pub mod surface;
 pub mod targets;
+pub mod times;
 mod users;
 
 use std::ffi::OsStr;
@@ -91,16 +94,9 @@ impl Release {
         Release { name: FIFTH.to_owned() }
     }
 
-    pub fn v0_5() -> Release {
-        Release { name: SIXTH.to_owned() }
-    }
-
-    pub fn v0_6() -> Release {
-        Release { name: SEVENTH.to_owned() }
-    }
-
-    pub fn v0_7() -> Release {
-        Release { name: EIGHTH.to_owned() }
+    /// Returns the data directories that two releases wrote in turn. They have cases of their own.
+    pub fn in_turn() -> Release {
+        Release { name: "in-turn".to_owned() }
     }
 
     pub fn cases(&self) -> &'static [&'static str] {
@@ -151,6 +147,11 @@ impl Release {
 
     pub fn surface_path(&self) -> PathBuf {
         format!("{DIR}/{}.surface.txt", self.name).into()
+    }
+
+    /// Only a release that [has targets](Release::has_targets) has this file.
+    pub fn times_path(&self) -> PathBuf {
+        format!("{DIR}/{}.times.txt", self.name).into()
     }
 
     pub fn archive_path(&self) -> PathBuf {
@@ -283,8 +284,8 @@ impl Fixture {
 
     /// Starts the first `count` members, without waiting.
     ///
-    /// They compress only with the flag `--quorate-compress`. Otherwise releases before 0.8 could not open their stores, and
-    /// a test could not find a value in such a file. All releases accept the variable, and the older ones ignore it.
+    /// They compress only with the flag `--quorate-compress`. Otherwise a test could not find a value in a store's
+    /// file. All releases accept the variable, and the older ones ignore it.
     pub fn spawn(
         &self,
         binary: &Path,

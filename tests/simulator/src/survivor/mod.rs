@@ -28,8 +28,6 @@ const START_MS_MAX: u64 = 25_000;
 const NOTICE_MS: u64 = 3000;
 /// The longest wait for members that are back, or for a survivor beside crash loops.
 const SERVE_MS_MAX: u64 = 200_000;
-/// The longest wait of a survivor for an empty disk of release 0.2.
-const OLD_RELEASE_MS_MAX: u64 = 620_000;
 /// The longest time that a survivor spends in its old cluster without a quorum.
 const REJOIN_MS_MAX: u64 = 620_000;
 /// About the number of disk operations in the start of a survivor.
@@ -141,7 +139,6 @@ impl Run {
                 silent_ms: self.rng.below(8000),
                 starting_ms: self.rng.below(START_MS_MAX),
                 crashes: *self.rng.pick(&[0, 0, 1, 2]),
-                is_old_release: self.rng.one_in(4),
                 ..Boot::QUICK
             };
             self.world.boot(at, boot);
@@ -220,8 +217,7 @@ impl Run {
         }
         for (number, at) in self.others().into_iter().enumerate() {
             let starting_ms = self.rng.below(START_MS_MAX);
-            let is_old_release = self.rng.one_in(6);
-            let stuck = Boot { starting_ms: u64::MAX, is_old_release, ..Boot::QUICK };
+            let stuck = Boot { starting_ms: u64::MAX, ..Boot::QUICK };
             let boot = match self.rng.below(4) {
                 _ if number < remaining => Boot { starting_ms, ..Boot::QUICK },
                 0 => continue,
@@ -229,9 +225,6 @@ impl Run {
                 2 => Boot { data: PeerData::Empty, ..stuck },
                 _ => Boot { data: PeerData::Cluster(!CLUSTER_ID), ..stuck },
             };
-            if boot.is_old_release {
-                within_ms = SERVE_MS_MAX + OLD_RELEASE_MS_MAX;
-            }
             self.world.boot(at, boot);
         }
         if remaining == self.world.len() / 2 {

@@ -46,18 +46,11 @@ pub(super) struct Boot {
     /// The processes that crash at the end of that time.
     pub(super) crashes: u64,
     pub(super) data: PeerData,
-    /// Release 0.2 reports neither its process nor its data.
-    pub(super) is_old_release: bool,
 }
 
 impl Boot {
-    pub(super) const QUICK: Self = Self {
-        silent_ms: 0,
-        starting_ms: 0,
-        crashes: 0,
-        data: PeerData::Cluster(CLUSTER_ID),
-        is_old_release: false,
-    };
+    pub(super) const QUICK: Self =
+        Self { silent_ms: 0, starting_ms: 0, crashes: 0, data: PeerData::Cluster(CLUSTER_ID) };
 }
 
 /// A power failure within the start in which a member leaves its cluster.
@@ -376,9 +369,7 @@ impl World {
             return Ok(());
         }
         if let Some(crashes) = boot.crashes.checked_sub(1) {
-            // A survivor notices the restart of an old release only by its silence.
-            let pause_ms_min = if boot.is_old_release { 3 * TICK_MS } else { 0 };
-            let silent_ms = self.rng.between(pause_ms_min, RESTART_MS_MAX);
+            let silent_ms = self.rng.between(0, RESTART_MS_MAX);
             self.boot(at, Boot { silent_ms, crashes, ..boot });
             return Ok(());
         }
@@ -463,10 +454,9 @@ impl Machine {
         match &self.phase {
             Phase::Off => None,
             Phase::Starting { since_ms, .. } if now_ms < *since_ms => None,
-            Phase::Starting { boot, .. } => Some(match boot.is_old_release {
-                true => PeerState::Starting { process_id: None, data: PeerData::Unknown },
-                false => PeerState::Starting { process_id: Some(process_id), data: boot.data },
-            }),
+            Phase::Starting { boot, .. } => {
+                Some(PeerState::Starting { process_id: Some(process_id), data: boot.data })
+            }
             Phase::Running(process) => {
                 let has_leader = process.published().raft.leader_id != 0;
                 let member_id = self.member.id();

@@ -74,19 +74,6 @@ fn truncated_snapshot_is_corrupt_not_deleted() -> Outcome {
 }
 
 #[test]
-fn retried_job_accepts_its_linked_snapshot() -> Outcome {
-    let mut it = Fixture::start(&quorate())?;
-    let saved = it.put("a", "saved")?;
-    it.save("job.db")?;
-    it.put("a", "later")?;
-    assert!(it.save("job.db").is_err());
-    it.variables = vec![("SNAPSHOT_ACCEPT_LINKED", "true".to_owned())];
-    it.save("job.db")?;
-    assert_eq!(it.files("bases")?.len(), 1);
-    it.assert_restores(&[], saved).map(drop)
-}
-
-#[test]
 fn verify_makes_the_archiver_report_and_repair() -> Outcome {
     let it = Fixture::start(&quorate())?;
     let port = Ports::free()?.client;

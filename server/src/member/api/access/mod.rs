@@ -15,8 +15,6 @@ pub(super) mod audit;
 mod passwords;
 mod tokens;
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use tonic::Status;
 
 use super::caller::Caller;
@@ -176,27 +174,11 @@ impl Context {
 
     /// Raises this member's level for the first user or role. The other members follow with the next Raft message.
     ///
-    /// The level itself protects old binaries, by cutting them off. The check here keeps the cluster from losing them.
+    /// That cuts no member off, because each release that may be a peer supports users.
     pub(super) async fn raise_level(&self) -> Result<(), Status> {
         let handle = self.handle().clone();
         if handle.level().get() >= USERS_LEVEL {
             return Ok(());
-        }
-        let own_id = handle.status().member_id.load(Relaxed);
-        for member in handle.members().iter() {
-            if member.id == own_id || (member.incarnation == 0 && member.name.is_empty()) {
-                continue;
-            }
-            let obstacle = match handle.peers().apply_level(member.id).await {
-                Some(USERS_LEVEL..) => continue,
-                Some(_) => "runs release 0.1; upgrade that member",
-                None => "is not connected; start or remove that member",
-            };
-            return Err(Status::failed_precondition(format!(
-                "the first user or role needs release 0.2 on all members, but member {:x} ({}) {obstacle}",
-                member.id,
-                member.label()
-            )));
         }
         let (_, raised) =
             self.step(handle, true, |handle, _| handle.level().raise(USERS_LEVEL)).await?;

@@ -55,7 +55,7 @@ pub(crate) use contact::Standing;
 pub(crate) use index_memory::{IndexMemory, IndexReservation, MemoryReport};
 pub use members::ChangeError;
 pub(crate) use peer_runtime::PeerRuntime;
-pub use peers::{Answer, Asked, AskedLevel, AskedSchemes, Hash, PeerNetwork, Question};
+pub use peers::{Answer, Asked, AskedSchemes, Hash, PeerNetwork, Question};
 pub use queue::{Batch, OwnerQueue, QueueError, Request, Stop, Waiter};
 pub(crate) use space::Shortage;
 pub use status::{LogSync, Status};

@@ -38,9 +38,9 @@ pub trait PeerNetwork: Send + Sync {
         0
     }
 
-    /// Asks another member for the highest level that its binary supports.
-    fn apply_level(&self, _member_id: u64) -> AskedLevel {
-        Box::pin(async { None })
+    /// Returns whether a running peer is cut off only because its release is too old.
+    fn refuses_old_peer(&self) -> bool {
+        false
     }
 
     /// Asks a member, which may be this one, with which schemes it can dial its peers.
@@ -51,9 +51,6 @@ pub trait PeerNetwork: Send + Sync {
 
 /// The schemes with which a member can dial, or `None` if the member does not report them.
 pub type AskedSchemes = Pin<Box<dyn Future<Output = Option<Schemes>> + Send>>;
-
-/// The level that a binary supports, or `None` if the member does not answer.
-pub type AskedLevel = Pin<Box<dyn Future<Output = Option<u32>> + Send>>;
 
 /// The answer of another member, once it arrives.
 pub type Asked = Pin<Box<dyn Future<Output = Result<Answer, RequestError>> + Send>>;

@@ -1,11 +1,9 @@
-//! The facts about a repair that outlast a restart. Releases up to 0.4 ignore both files.
+//! The facts about a repair that outlast a restart.
 //!
 //! ```text
 //! member/repair.json    the marker: the damage, and the time of the last repair
 //! member/peers          the peer URLs of the other members, in case the store loses them
 //! ```
-//!
-//! Release 0.5 ignores the keys that it does not know, and drops them when it writes the marker.
 
 use std::path::PathBuf;
 
@@ -36,7 +34,7 @@ pub struct Marker {
     pub(crate) attempts: u32,
     /// The disk had no space for a second store.
     pub(crate) lacks_space: bool,
-    /// Why the member has last exited with code 22. Release 0.5 does not start while this is set.
+    /// Why the member has last exited with code 22.
     pub(crate) given_up: Option<String>,
     /// The Unix time of the last repair.
     pub(crate) repaired_s: Option<u64>,

@@ -109,10 +109,7 @@ fn examine_released_marker(
 
 fn persist(setup: &Setup, recovered: &Recovered, mut marker: Marker) -> Marker {
     marker.generation = Some(recovered.replica.generation);
-    // A member that runs must also start after a rollback to release 0.5.
-    let given_up = marker.given_up.take();
     write_or_warn(setup, &marker);
-    marker.given_up = given_up;
     marker
 }
 
@@ -129,7 +126,7 @@ pub enum Attempt {
     NoSpace,
     /// Another request to this peer may succeed.
     Failed(String),
-    /// The peer's release is too old, the peer does not list this process, or the disk cannot store the state.
+    /// The peer does not list this process, or the disk cannot store the state.
     Refused(String),
 }
 

@@ -1,25 +1,24 @@
 //! Saves a running cluster, or the files of a stopped member.
 //!
 //! A snapshot's name is never used twice, so a save normally fails if its name is taken. But the retry of a Job may find
-//! the snapshot of its own earlier attempt. A save accepts an existing snapshot with one of three proofs:
+//! the snapshot of its own earlier attempt. A save accepts an existing snapshot with one of two proofs:
 //!
 //! | proof | for |
 //! |---|---|
 //! | Its manifest, or the record of an attempt, has its digest and this owner. See [`SaveAttempt`]. | the operator's backup Jobs |
-//! | The archive links it, and the request allows that. | the same Jobs, if an older image has run the earlier attempt |
 //! | A second salvage gives the same bytes. | the Job that goes back to a former cluster |
 
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use quorate_proto::jobs::{BumpHashes, Report, Warning, WarningKind};
+use quorate_proto::jobs::{BumpHashes, Report, WarningKind};
 
 use super::error::{SnapshotError, archive_failed, cannot_open, failed};
 use super::lineage::record_lineage;
 use super::retry::{self, EarlierSave, JobSigns, PendingBase, SaveAttempt};
 use super::snapshots::{
-    Draft, PRIVATE_MODE, check, convert, fetch, mark, open, plaintext, say_next_step, verify,
+    Draft, PRIVATE_MODE, check, convert, fetch, mark, open, plaintext, say_next_step,
 };
 use super::{Host, Origin, RunningCluster, add_warning};
 use crate::storage::backup::{EtcdVersion, Image};
@@ -68,8 +67,6 @@ pub(crate) struct SaveRequest<'a> {
     /// The text for [`record_lineage`].
     pub(crate) lineage: &'a str,
     pub(crate) signs: JobSigns,
-    /// Whether an existing snapshot counts as this Job's own if the archive links it.
-    pub(crate) accepts_linked: bool,
     /// Present if the report must have these hashes.
     pub(crate) bump_hasher: Option<BumpHasher>,
 }
@@ -123,7 +120,7 @@ struct Written {
 impl Save<'_> {
     /// Saves the snapshot, unless an earlier attempt of the same Job has done so.
     async fn accept_or_store(&mut self) -> Result<(), SnapshotError> {
-        if self.accept_earlier().await? || self.accept_linked().await? {
+        if self.accept_earlier().await? {
             return Ok(());
         }
         let Err(error) = self.store().await else {
@@ -171,21 +168,6 @@ impl Save<'_> {
         let unlisted = || ArchiveError::Refused("the earlier attempt has left no link".to_owned());
         add_link(archive, base.ok_or_else(unlisted)).await?;
         self.merge().await;
-        Ok(true)
-    }
-
-    /// Reports a snapshot that the archive links, if the Job allows that. Its manifest may name no owner, as before 0.4.
-    async fn accept_linked(&mut self) -> Result<bool, SnapshotError> {
-        let SaveRequest { place, archive, keyring, accepts_linked, .. } = *self.request;
-        let Some(archive) = archive.filter(|_| accepts_linked) else { return Ok(false) };
-        // If the archive cannot be read, the save reports why.
-        let Ok(Some(link)) = archive.link_to(place).await else { return Ok(false) };
-        let summary = verify(self.host, place, keyring).await?;
-        self.describe(&summary, link.identity.revision, Some(link.cluster));
-        self.report.warnings.push(Warning::new(WarningKind::Other, EARLIER_MERGE_WARNING));
-        if link.may_be_stale {
-            self.add_warning(WarningKind::PossiblyStale, EARLIER_STALE_WARNING.to_owned());
-        }
         Ok(true)
     }
 

@@ -15,7 +15,7 @@ use super::process::poll;
 use super::readers::{self, Restored};
 use super::restores::{Named, NamedRestoreJob};
 use super::salvages::salvage_with_retries;
-use super::saves::{JOB_OF_OPERATOR, Proofs, SaveJob};
+use super::saves::{JOB_OF_OPERATOR, SaveJob};
 use super::store::{Memory, TARGET, pause};
 use super::{Violation, World};
 use crate::tools::backup::archive::{Archive, ArchiveError, Point, Reader, Target, merge};
@@ -169,16 +169,12 @@ impl World<'_> {
     }
 
     fn push_save(&mut self, location: String, has_archive: bool, has_quorum: bool) {
+        // A user's own Job accepts no existing snapshot, but its pods overlap too.
+        let is_retried = self.jobs.has_evictions && self.draws.pods.u32(..6) > 0;
         // An attempt's record has the digest of the stored bytes in its name. Encryption makes these bytes random, so
         // the same seed would give another event log.
-        let proofs = match (self.jobs.has_evictions, self.keyring.is_empty()) {
-            // A user's own Job has no proof, but its pods overlap too.
-            (true, _) if self.draws.pods.u32(..6) == 0 => Proofs::None,
-            (true, true) if !has_archive || self.draws.pods.u32(..4) > 0 => Proofs::All,
-            (true, _) if has_archive => Proofs::Link,
-            _ => Proofs::None,
-        };
-        (self.trace)(format_args!("saving {location}, with the proofs {proofs:?}"));
+        let is_of_operator = is_retried && self.keyring.is_empty();
+        (self.trace)(format_args!("saving {location}, for the operator: {is_of_operator}"));
         let attempts = Attempts::draw(&mut self.draws.pods, self.jobs.has_evictions);
         let meets_strangers = self.draws.pods.u32(..4) == 0;
         let job = SaveJob {
@@ -187,7 +183,7 @@ impl World<'_> {
             location,
             has_archive,
             has_quorum,
-            proofs,
+            is_of_operator,
             requests: RefCell::default(),
         };
         self.push_checked(async move {

@@ -82,18 +82,8 @@ pub(super) fn request_from<'a>(
         owner: Some(OWNER),
         lineage: "",
         signs: JobSigns::default(),
-        accepts_linked: false,
         bump_hasher: None,
     }
-}
-
-/// The proofs by which a save may accept an existing snapshot.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Proofs {
-    None,
-    /// Only the link in the archive, as if an older image had run each earlier attempt.
-    Link,
-    All,
 }
 
 pub(super) struct SaveJob {
@@ -104,7 +94,8 @@ pub(super) struct SaveJob {
     pub(super) has_archive: bool,
     /// Otherwise the first attempt has no quorum, and a retry may have one.
     pub(super) has_quorum: bool,
-    pub(super) proofs: Proofs,
+    /// Only the Jobs of the operator may accept an existing snapshot.
+    pub(super) is_of_operator: bool,
     /// The requests of each attempt so far.
     pub(super) requests: RefCell<Vec<Rc<Requests>>>,
 }
@@ -150,10 +141,8 @@ impl SaveJob {
         }
         let was_linked = journal.iter().any(|(_, name)| is_link(name));
         let is_taken = matches!(error, SnapshotError::Location(LocationError::Exists(_)));
-        match self.proofs {
-            Proofs::None => return is_taken,
-            Proofs::Link => return is_taken && !was_linked,
-            Proofs::All => {}
+        if !self.is_of_operator {
+            return is_taken;
         }
 
         // A kill alone leaves all that a retry needs. Only a failed request of an earlier attempt can lose a fact.
@@ -214,8 +203,7 @@ impl JobSpec for SaveJob {
         let archive = self.has_archive.then(|| pod.archive(&self.keyring));
         let request = SaveRequest {
             archive: archive.as_ref(),
-            signs: if self.proofs == Proofs::All { JOB_OF_OPERATOR } else { JobSigns::default() },
-            accepts_linked: self.proofs != Proofs::None,
+            signs: if self.is_of_operator { JOB_OF_OPERATOR } else { JobSigns::default() },
             ..plain_request(&member, &place, &self.keyring)
         };
         let mut report = Report::default();
@@ -270,8 +258,7 @@ impl JobSpec for SaveJob {
     fn check_failure(&self, error: SnapshotError, pod: &Pod, has_overlapped: bool) -> Checked {
         let ledger = self.shared.ledger.borrow();
         let has_outage = pod.requests.has_failed.get();
-        let needs_archive =
-            self.proofs == Proofs::Link || matches!(error, SnapshotError::Archive { .. });
+        let needs_archive = matches!(error, SnapshotError::Archive { .. });
         let is_damaged = self.is_hit() || needs_archive && !ledger.hit.is_empty();
         if has_overlapped || has_outage || is_damaged || self.is_beyond_retry(&error, pod) {
             return Ok(());
