@@ -141,7 +141,8 @@ impl MethodMetrics {
     }
 
     /// Returns the number of calls that ended with the status `code`.
-    pub fn handled(&self, code: usize) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn handled(&self, code: usize) -> u64 {
         self.handled.get(code).map_or(0, |count| count.load(Ordering::Relaxed))
     }
 }

@@ -387,7 +387,7 @@ impl Process {
 /// Returns the events from `start_revision` on.
 fn watch(handle: &Handle, start_revision: i64) -> Result<Vec<u8>, RowsError> {
     let hub = handle.watches().hub();
-    let stream = hub.open();
+    let stream = hub.open("a simulated client".to_owned());
     let events = read_stream(handle, stream, start_revision);
     // No thread advances the hub here, so a remaining watcher would delay each compaction for ever.
     hub.close(stream);

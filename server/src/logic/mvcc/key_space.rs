@@ -256,14 +256,7 @@ impl KeySpace {
         }
     }
 
-    /// Takes the lease changes since the last call.
-    pub fn take_lease_changes(&mut self) -> Vec<LeaseChange> {
-        let mut changes = Vec::new();
-        self.drain_lease_changes(|change| changes.push(change));
-        changes
-    }
-
-    /// Does the same as [`KeySpace::take_lease_changes`], without memory for all changes at once.
+    /// Takes the lease changes since the last call, one by one, so that a large deletion needs no memory for all at once.
     pub(crate) fn drain_lease_changes(&mut self, mut visit: impl FnMut(LeaseChange)) {
         for changes in std::mem::take(&mut self.lease_changes) {
             match changes {

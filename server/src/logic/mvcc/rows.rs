@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
@@ -237,22 +237,16 @@ pub trait Rows: Send + Sync {
 pub struct CachedRows<'a> {
     rows: &'a dyn Rows,
     has_missed: AtomicBool,
-    read_bytes: AtomicUsize,
 }
 
 impl<'a> CachedRows<'a> {
     pub fn new(rows: &'a dyn Rows) -> Self {
-        Self { rows, has_missed: AtomicBool::new(false), read_bytes: AtomicUsize::new(0) }
+        Self { rows, has_missed: AtomicBool::new(false) }
     }
 
     /// Returns whether a call has failed because it would have waited.
     pub fn has_missed(&self) -> bool {
         self.has_missed.load(Ordering::Relaxed)
-    }
-
-    /// Returns the bytes of all rows that calls have returned.
-    pub fn read_bytes(&self) -> usize {
-        self.read_bytes.load(Ordering::Relaxed)
     }
 
     fn miss(&self) -> RowsError {
@@ -263,12 +257,7 @@ impl<'a> CachedRows<'a> {
 
 impl Rows for CachedRows<'_> {
     fn get_many(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<(), RowsError> {
-        let start = out.len();
-        if !self.rows.get_cached(revisions, out)? {
-            return Err(self.miss());
-        }
-        self.read_bytes.fetch_add(out[start..].iter().map(Bytes::len).sum(), Ordering::Relaxed);
-        Ok(())
+        if self.rows.get_cached(revisions, out)? { Ok(()) } else { Err(self.miss()) }
     }
 
     fn scan_within(&self, _: Revision, _: ScanBounds, _: &mut Vec<Row>) -> Result<bool, RowsError> {

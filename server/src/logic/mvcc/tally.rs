@@ -240,7 +240,9 @@ mod tests {
                 view.write().delete_range(&DeleteRange { keys, prev_kv: false });
                 rows.retain(|live, _| !live.starts_with(&key));
             }
-            1 | 2 if rows.remove(&key).is_some() => _ = view.write().delete_keys(&[key]),
+            1 | 2 if rows.remove(&key).is_some() => {
+                view.write().delete_revoked([key].into_iter());
+            }
             3 => {
                 let mut key_space = view.write();
                 let current = key_space.current_revision();

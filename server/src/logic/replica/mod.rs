@@ -435,11 +435,6 @@ impl Replica {
         self.machine.alarms().copied().collect()
     }
 
-    /// Returns the API version that the members agreed on.
-    pub fn cluster_version(&self) -> Option<&str> {
-        self.machine.cluster_version()
-    }
-
     fn tick(&mut self, elapsed_ms: u64, effects: &mut Vec<Effect>) {
         self.now_tick += 1;
         self.leases.tick(elapsed_ms, self.now_tick, effects);

@@ -165,7 +165,7 @@ fn leader_has_published_its_name() {
     }
     let names: Vec<String> = lone.replica.members().into_iter().map(|member| member.name).collect();
     assert_eq!(names, ["seven"]);
-    assert_eq!(lone.replica.cluster_version(), Some(CLUSTER_VERSION));
+    assert_eq!(lone.replica.machine.cluster_version(), Some(CLUSTER_VERSION));
 }
 
 /// Once, a stop ended with the current batch. The next start then applied all later entries again.

@@ -197,11 +197,6 @@ impl StateMachine {
         self.changes
     }
 
-    /// Returns whether [`StateMachine::take_dirty`] has records to take.
-    pub fn is_dirty(&self) -> bool {
-        !self.dirty.is_empty() || self.lessor.dirty_count() > 0
-    }
-
     /// Returns why the raised alarms forbid a command, with the rules of etcd (`applierV3Capped` and
     /// `applierV3Corrupt`).
     fn refusal(&self, command: &Command) -> Option<ApplyError> {

@@ -318,6 +318,6 @@ mod tests {
         let removed =
             TableRow { table: Table::RemovedMembers, key: id_key(4), value: Some(Bytes::new()) };
         assert!(machine.take_dirty().contains(&removed));
-        assert!(!machine.is_dirty());
+        assert!(machine.take_dirty().is_empty());
     }
 }

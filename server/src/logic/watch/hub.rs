@@ -66,13 +66,8 @@ impl Hub {
         }
     }
 
-    /// Opens a stream.
-    pub fn open(&self) -> StreamId {
-        self.open_for_service("a watch".to_owned())
-    }
-
     /// Opens a stream. `client` is the name under which a client that delays a compaction is reported.
-    pub(crate) fn open_for_service(&self, client: String) -> StreamId {
+    pub fn open(&self, client: String) -> StreamId {
         self.lock().open(client, false)
     }
 

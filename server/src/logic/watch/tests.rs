@@ -181,7 +181,7 @@ impl WatchTest {
             Step::RunCompaction => self.run_compaction(),
             Step::Stall if self.clients.iter().any(|client| client.large.is_some()) => {}
             Step::Stall => self.view.advance_clock(PIN_MS_MAX),
-            Step::Open => self.add_client(self.hub.open()),
+            Step::Open => self.add_client(self.hub.open(String::new())),
             Step::OpenForLarge => self.add_client(self.hub.open_for_large(String::new())),
             Step::Create { client, range: keys, back, filter, fragment } => {
                 let start = if back == 0 { 0 } else { (self.current + 3 - back).max(1) };

@@ -186,7 +186,7 @@ mod tests {
         let context = context();
         let hub = context.handle().watches().hub();
         for watchers in [WATCHERS_PER_STEP + 7, 0, WATCHERS_PER_STEP - 7, 3] {
-            let stream = hub.open();
+            let stream = hub.open(String::new());
             context.load().open_watch_stream(stream, &Caller::default());
             for at in 0..watchers {
                 let interest = Interest {

@@ -151,7 +151,7 @@ impl WatchStream {
 
     /// Opens a stream with one watcher, for a service of this member.
     pub(super) fn of_one(context: Context, caller: Caller, request: WatchCreateRequest) -> Self {
-        let id = hub(context.handle()).open_for_service(client_name(&caller));
+        let id = hub(context.handle()).open(client_name(&caller));
         let mut stream = Self::new(context, caller, id);
         let refusal = stream.context.judge(&stream.caller, may_watch(&request)).err();
         stream.create(WatchCreateRequest { progress_notify: false, ..request }, refusal);

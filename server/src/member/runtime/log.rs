@@ -173,7 +173,7 @@ impl LogWriter {
     /// Removes segments that have only entries up to `upto`. If they are many, later ticks remove the rest.
     pub(super) fn release(&mut self, upto: u64, status: &LogSync) -> Result<(), RunError> {
         let count_max = (RELEASED_BYTES_MAX / self.wal.segment_bytes()).max(1) as usize;
-        let has_more = status.during(Instant::now(), || self.wal.release_some(upto, count_max))?;
+        let has_more = status.during(Instant::now(), || self.wal.release(upto, count_max))?;
         self.releasing_index = has_more.then_some(upto);
         Ok(())
     }

@@ -284,7 +284,7 @@ pub fn assemble(
     };
     let auth = recovered_replica.stored.machine.shared_auth();
     let health = repair::StoreHealth::of(store.reader());
-    let handle = Handle::with_users(parts, auth, data_dir.level(), health);
+    let handle = Handle::new(parts, auth, data_dir.level(), health);
     let status = handle.status();
     status.cluster_id.store(setup.cluster_id, Ordering::Relaxed);
     status.member_id.store(setup.member.id, Ordering::Relaxed);

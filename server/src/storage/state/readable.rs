@@ -106,11 +106,8 @@ pub struct ReadableRows {
 }
 
 impl ReadableRows {
-    pub fn new(reader: StoreReader) -> Self {
-        Self::upto(reader, i64::MAX - 1)
-    }
-
-    pub(crate) fn upto(reader: StoreReader, last_main: i64) -> Self {
+    /// Returns the rows up to the main revision `last_main`.
+    pub(crate) fn new(reader: StoreReader, last_main: i64) -> Self {
         Self {
             paused: Mutex::default(),
             reader,

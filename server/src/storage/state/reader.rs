@@ -12,7 +12,7 @@ use std::iter::Peekable;
 use std::ops::{Deref, Range};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -46,7 +46,6 @@ pub(super) struct Shared {
     /// The bytes of the last failed read, until the member examines them.
     suspect_bytes: Mutex<Option<Range<u64>>>,
     is_confirmed: AtomicBool,
-    point_reads: AtomicU64,
 }
 
 impl Shared {
@@ -64,7 +63,6 @@ impl Shared {
             has_failed_read: AtomicBool::new(false),
             suspect_bytes: Mutex::default(),
             is_confirmed: is_confirmed.into(),
-            point_reads: AtomicU64::new(0),
         })
     }
 
@@ -136,11 +134,6 @@ pub struct StoreReader {
 impl StoreReader {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
-    }
-
-    /// Returns the number of rows that all readers have read by revision since the store was opened.
-    pub fn point_reads(&self) -> u64 {
-        self.shared.point_reads.load(Ordering::Relaxed)
     }
 
     /// Returns whether a read has failed with `error` because of damage, or perhaps because of a bad sector.
@@ -217,7 +210,6 @@ impl StoreReader {
     ) -> Result<(), RowsError> {
         let found = panics::lookup(|| reading_rows(|| get_many(table, revisions, out)));
         let missing = found.map_err(|fault| self.shared.error(&fault))?;
-        self.shared.point_reads.fetch_add(revisions.len() as u64, Ordering::Relaxed);
         missing.map_or(Ok(()), |missing| Err(RowsError::Missing(missing)))
     }
 }

@@ -372,7 +372,6 @@ fn readers_see_every_row_during_a_rewrite() {
     for reader in readers {
         assert!(reader.join().unwrap() > 0);
     }
-    assert!(store.reader().point_reads() > 0);
     store.flush(batch(17)).unwrap();
     assert!(store.retired.is_empty(), "a replaced file is still open");
 }

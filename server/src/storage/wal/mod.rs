@@ -462,37 +462,15 @@ impl Wal {
         self.spares.adopt(spare);
     }
 
-    /// Prepares the next segment now, unless it is ready or in preparation.
-    ///
-    /// # Errors
-    /// If the disk fails, or if free space is low. The log itself still works.
-    pub fn prepare_next(&mut self) -> Result<(), WalError> {
-        let Some(preparation) = self.preparation() else { return Ok(()) };
-        let result = preparation.run();
-        let (spare, result) = match result {
-            Ok(spare) => (Some(spare), Ok(())),
-            Err(error) => (None, Err(error)),
-        };
-        self.adopt(spare);
-        result
-    }
-
     /// Removes the oldest segments, as long as they hold only entries before `upto_index`. The entry at
     /// `upto_index` stays, because raft needs its term. Keeps `segments_max` segments, unless free space is
     /// low.
     ///
+    /// Removes at most `count_max` segments, and returns whether more can be removed.
+    ///
     /// # Errors
     /// The process must end, because the log accepts no further call.
-    pub fn release(&mut self, upto_index: u64) -> Result<(), WalError> {
-        self.release_some(upto_index, usize::MAX).map(drop)
-    }
-
-    /// As [`Wal::release`], but removes at most `count_max` segments. Returns whether more can be removed.
-    pub(crate) fn release_some(
-        &mut self,
-        upto_index: u64,
-        count_max: usize,
-    ) -> Result<bool, WalError> {
+    pub fn release(&mut self, upto_index: u64, count_max: usize) -> Result<bool, WalError> {
         self.guarded(|wal| {
             let needed = wal.segments.iter().rposition(|segment| segment.index <= upto_index);
             let Some(unneeded @ 1..) = needed else { return Ok(false) };

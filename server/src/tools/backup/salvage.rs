@@ -84,7 +84,7 @@ pub fn salvage(
     let (mut opened, mut losses) = open_store(fs, data_dir, wal_dir, &identity)?;
     let mut stored = Restored::from_rows(opened.tables)?;
     let has_lost_records = !losses.is_empty();
-    let rows = Arc::new(ReadableRows::upto(opened.store.reader(), opened.revision));
+    let rows = Arc::new(ReadableRows::new(opened.store.reader(), opened.revision));
     let has_lost_header = opened.applied_index == 0 && opened.revision > 1;
     let stored_revisions = StoredRevisions {
         revision: match has_lost_header {

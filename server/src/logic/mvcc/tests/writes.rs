@@ -177,7 +177,7 @@ fn blocks_of_tombstones_change_no_result() {
         for n in 0..1300 {
             apply(&mut key_space, vec![put(key(n), Some("v"), Some(n % 3))]).unwrap();
         }
-        key_space.take_lease_changes();
+        key_space.drain_lease_changes(drop);
         key_space.take_unflushed(0);
         let keys = KeyRange::from_wire("key 1".into(), "key 9".into());
         let deletion = Op::DeleteRange(DeleteRange { keys, prev_kv: true });
@@ -189,7 +189,8 @@ fn blocks_of_tombstones_change_no_result() {
         assert_eq!(unflushed.len() < 300, packs);
         flushed.insert(&unflushed);
 
-        let lease_changes = key_space.take_lease_changes();
+        let mut lease_changes = Vec::new();
+        key_space.drain_lease_changes(|change| lease_changes.push(change));
         let view = View::new(key_space);
         let mut recent = Vec::new();
         for sub in [0, 256, 257, 300, 513, 888, 889, 890] {

@@ -54,21 +54,10 @@ impl KeySpace {
     /// Deletes the keys of a revoked lease under one revision, in the given order. Returns the revision
     /// afterwards.
     ///
+    /// Frees each key at once. Records no lease changes, because the lease has ended.
+    ///
     /// # Panics
     /// If a key is not live. The lessor has live keys only.
-    pub fn delete_keys(&mut self, keys: &[Bytes]) -> i64 {
-        let mut change = self.begin();
-        for key in keys {
-            change.operations += 1;
-            change.keys.counts.deletes += 1;
-            let lease = change.keys.index.seek_latest(key).map_or(0, |present| present.lease);
-            change.delete(key, lease);
-        }
-        change.finish()
-    }
-
-    /// Does the same as [`KeySpace::delete_keys`], and frees each key at once. Records no lease changes, because the
-    /// lease has ended.
     pub(crate) fn delete_revoked(&mut self, mut keys: impl Iterator<Item = Bytes>) -> i64 {
         let step_keys = self.bounds().step(BLOCK_KEYS_MAX);
         let mut change = self.begin();

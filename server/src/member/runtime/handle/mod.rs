@@ -170,16 +170,7 @@ struct Proposal {
 }
 
 impl Handle {
-    pub fn new(parts: Parts) -> Self {
-        Self::with_users(parts, SharedAuth::default(), Level::default(), StoreHealth::default())
-    }
-
-    pub(super) fn with_users(
-        parts: Parts,
-        auth: SharedAuth,
-        level: Level,
-        health: StoreHealth,
-    ) -> Self {
+    pub(super) fn new(parts: Parts, auth: SharedAuth, level: Level, health: StoreHealth) -> Self {
         let shared = Shared {
             auth,
             level,
@@ -638,7 +629,7 @@ pub(crate) mod tests {
     /// A handle whose owner never answers.
     pub(crate) fn handle(request_timeout: Option<Duration>) -> Handle {
         let metrics = Arc::new(Metrics::new(&[], false));
-        Handle::new(Parts {
+        let parts = Parts {
             view: View::new(KeySpace::new(Limits::window(1 << 20))),
             rows: Arc::new(Store::default()),
             watches: Watches::new(Hub::new(1, 1 << 20, 1 << 20, 1, Bounds::default())),
@@ -648,7 +639,8 @@ pub(crate) mod tests {
             request_timeout,
             lease_ttl_min_s: 2,
             defragment: Box::new(drop),
-        })
+        };
+        Handle::new(parts, SharedAuth::default(), Level::default(), StoreHealth::default())
     }
 
     #[test]

@@ -150,7 +150,7 @@ fn salvage_names_the_key_of_a_corrupt_compressed_row() {
     let opened =
         StateStore::open_readable(&fs.shared(), Path::new(PATH), &options(), &mut Vec::new());
     let store = opened.unwrap().store;
-    let readable = ReadableRows::new(store.reader());
+    let readable = ReadableRows::new(store.reader(), i64::MAX - 1);
     let mut rows = Vec::new();
     let all = ScanBounds { rows_max: 100, bytes_max: usize::MAX };
     readable.scan_within(Revision::default(), all, &mut rows).unwrap();

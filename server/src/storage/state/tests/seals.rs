@@ -143,7 +143,7 @@ fn salvage_loses_only_the_zeroed_leaves() {
         let opened =
             StateStore::open_readable(&fs.shared(), Path::new(PATH), &options(), &mut Vec::new())
                 .unwrap();
-        let readable = ReadableRows::upto(opened.store.reader(), opened.revision);
+        let readable = ReadableRows::new(opened.store.reader(), opened.revision);
         let bounds = crate::logic::mvcc::ScanBounds { rows_max: 7, bytes_max: usize::MAX };
         let mut found: Vec<Row> = Vec::new();
         let next =

@@ -91,7 +91,7 @@ fn salvage_reads_all_rows_beside_corrupt_separators() {
         let opened =
             StateStore::open_readable(&fs.shared(), Path::new(PATH), &options(), &mut Vec::new())
                 .unwrap();
-        let readable = ReadableRows::upto(opened.store.reader(), opened.revision);
+        let readable = ReadableRows::new(opened.store.reader(), opened.revision);
         for rows_max in [1, 3] {
             let bounds = crate::logic::mvcc::ScanBounds { rows_max, bytes_max: usize::MAX };
             let mut found: Vec<Row> = Vec::new();

@@ -126,9 +126,9 @@ impl Driver {
                 self.sync()?;
                 self.applied = self.now().hard_state.commit.max(self.now().base.index);
                 let applied = self.applied;
-                self.wal().release(applied)?;
+                self.wal().release(applied, usize::MAX)?;
             }
-            Step::Prepare => self.wal().prepare_next()?,
+            Step::Prepare => prepare_next(self.wal())?,
             Step::Reopen => self.reopen(),
             Step::PowerCut { seed } => self.power_cut(seed),
             Step::FailedSync => {

@@ -60,7 +60,7 @@ fn released_segment_ends_read_without_error() {
     wal.append(&entries(1..=60, 1), None).unwrap();
     let committed = Position { index: 60, term: 1 };
     let excerpt = wal.excerpt(1, committed, 0).unwrap();
-    wal.release(60).unwrap();
+    wal.release(60, usize::MAX).unwrap();
     assert_eq!(excerpt.read(&mut None).unwrap(), None);
     assert!(wal.excerpt(1, committed, 0).is_none());
     assert_eq!(read_all(&wal, 45, (60, 1)), Some((1, entries(46..=60, 1))));

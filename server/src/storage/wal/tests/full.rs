@@ -19,7 +19,7 @@ fn no_segment_is_prepared_while_space_is_low() {
     let mut wal = create(&fs, SMALL);
     fs.set_free_bytes(100 << 20);
     let before = fs.changes();
-    let error = wal.prepare_next().unwrap_err();
+    let error = prepare_next(&mut wal).unwrap_err();
     assert!(error.is_storage_full(), "{error}");
     assert_eq!(fs.changes(), before);
     // If an append needs the next segment, it uses the remaining space.
@@ -31,15 +31,15 @@ fn no_segment_is_prepared_while_space_is_low() {
 fn low_space_releases_every_unneeded_segment() {
     let fs = TestFs::default();
     let mut wal = long_log(&fs);
-    wal.release(100).unwrap();
+    wal.release(100, usize::MAX).unwrap();
     assert!(wal.segments() > 8, "segments were released although free space is not low");
     fs.set_free_bytes(0);
-    wal.release(50).unwrap();
+    wal.release(50, usize::MAX).unwrap();
     assert_eq!(Wal::read(&fs.shared(), dir(), 50).unwrap().entries, entries(51..=100, 1));
-    wal.release(100).unwrap();
+    wal.release(100, usize::MAX).unwrap();
     assert_eq!(wal.segments(), 1);
     // The released segment is reused for the next one.
-    wal.prepare_next().unwrap();
+    prepare_next(&mut wal).unwrap();
     assert_eq!(fs.shared().read_dir(dir()).unwrap().len(), 2);
     wal.append(&entries(101..=110, 1), None).unwrap();
     wal.sync().unwrap();

@@ -26,6 +26,14 @@ fn dir() -> &'static Path {
     Path::new("/d/wal")
 }
 
+/// Prepares the next segment now, as a member does on another thread.
+fn prepare_next(wal: &mut Wal) -> Result<(), WalError> {
+    let Some(preparation) = wal.preparation() else { return Ok(()) };
+    let spare = preparation.run().inspect_err(|_| wal.adopt(None))?;
+    wal.adopt(Some(spare));
+    Ok(())
+}
+
 fn entry(index: u64, term: u64, len: usize) -> Entry {
     let data = (0..len).map(|at| (at as u8).wrapping_mul(31) | 1).collect::<Vec<_>>();
     let kind = if index.is_multiple_of(5) { EntryKind::ConfChange } else { EntryKind::Normal };
@@ -105,8 +113,8 @@ fn log_works_on_a_real_disk() {
     for index in 1..=100 {
         wal.append(&[entry(index, 1, 300)], Some(&state(1, index))).unwrap();
         wal.sync().unwrap();
-        wal.release(index).unwrap();
-        wal.prepare_next().unwrap();
+        wal.release(index, usize::MAX).unwrap();
+        prepare_next(&mut wal).unwrap();
     }
     drop(wal);
     let (wal, contents) = Wal::open(fs, &dir, SMALL, 95).unwrap();
@@ -133,9 +141,9 @@ fn only_small_batches_get_zeros_in_advance() {
             wal.append(&[entry(index, 1, len)], Some(&state(1, index))).unwrap();
             wal.sync().unwrap();
             let before = written_bytes();
-            wal.prepare_next().unwrap();
+            prepare_next(&mut wal).unwrap();
             zeros.push(written_bytes() - before);
-            wal.release(index).unwrap();
+            wal.release(index, usize::MAX).unwrap();
         }
         assert_eq!(zeros[zeros.len() / 2..].iter().any(|bytes| *bytes > 0), has_zeros, "{zeros:?}");
     }
@@ -254,9 +262,9 @@ fn hard_state_and_configuration_outlive_their_segments() {
     wal.append_conf_state(2, 1, &conf(&[1, 2, 3])).unwrap();
     for index in 3..=200 {
         wal.append(&[entry(index, 5, 300)], None).unwrap();
-        wal.release(index - 1).unwrap();
+        wal.release(index - 1, usize::MAX).unwrap();
         if index % 20 == 0 {
-            wal.prepare_next().unwrap();
+            prepare_next(&mut wal).unwrap();
         }
     }
     wal.sync().unwrap();
@@ -276,20 +284,20 @@ fn needed_segments_are_never_released() {
     wal.append(&entries(1..=1, 1), None).unwrap();
     for index in 2..=100 {
         wal.append(&[entry(index, 1, 300)], None).unwrap();
-        wal.release(1).unwrap();
+        wal.release(1, usize::MAX).unwrap();
     }
     wal.sync().unwrap();
     assert!(wal.segments() > 2 * SMALL.segments_max);
     assert_eq!(open(&fs, 1).1.entries, entries(2..=100, 1));
     let before = wal.segments();
-    assert!(wal.release_some(50, 2).unwrap() && wal.segments() == before - 2, "a release in steps");
-    wal.release(50).unwrap();
-    assert!(!wal.release_some(50, 2).unwrap());
+    assert!(wal.release(50, 2).unwrap() && wal.segments() == before - 2, "a release in steps");
+    wal.release(50, usize::MAX).unwrap();
+    assert!(!wal.release(50, 2).unwrap());
     assert_eq!(open(&fs, 50).1.entries, entries(51..=100, 1));
     let keeps_all = WalOptions { segments_max: 0, ..SMALL };
     let (mut wal, _) = Wal::open(fs.shared(), dir(), keeps_all, 50).unwrap();
     let before = wal.segments();
-    wal.release(100).unwrap();
+    wal.release(100, usize::MAX).unwrap();
     assert_eq!(wal.segments(), before);
 }
 
@@ -301,7 +309,7 @@ fn reused_segment_has_no_old_records() {
     for index in 101..=160 {
         wal.append(&[entry(index, 1, 300)], None).unwrap();
     }
-    wal.release(160).unwrap();
+    wal.release(160, usize::MAX).unwrap();
     let prepared = || {
         let names = fs.shared().read_dir(dir()).unwrap();
         let mut found = names.into_iter().filter(|name| name.extension().unwrap() == "prepare");
@@ -359,7 +367,7 @@ fn log_refuses_all_calls_after_a_failure() {
         for index in 1..=40 {
             wal.append(&[entry(index, 1, 300)], Some(&state(1, index)))?;
             wal.sync()?;
-            wal.release(index)?;
+            wal.release(index, usize::MAX)?;
         }
         Ok(())
     };
@@ -380,7 +388,7 @@ fn log_refuses_all_calls_after_a_failure() {
             Err(WalError::Poisoned { .. })
         ));
         assert!(matches!(wal.sync(), Err(WalError::Poisoned { .. })));
-        assert!(matches!(wal.release(1), Err(WalError::Poisoned { .. })));
+        assert!(matches!(wal.release(1, usize::MAX), Err(WalError::Poisoned { .. })));
     }
 }
 
@@ -389,10 +397,10 @@ fn failed_preparation_can_be_repeated() {
     let fs = TestFs::default();
     let mut wal = create(&fs, SMALL);
     fs.fail_at(fs.changes() + 3, false);
-    assert!(matches!(wal.prepare_next(), Err(WalError::Io { .. })));
+    assert!(matches!(prepare_next(&mut wal), Err(WalError::Io { .. })));
     let left = fs.shared().read_dir(dir()).unwrap();
     assert_eq!(left.len(), 1, "the unfinished file was not removed: {left:?}");
-    wal.prepare_next().unwrap();
+    prepare_next(&mut wal).unwrap();
     wal.append(&entries(1..=1, 1), None).unwrap();
     wal.sync().unwrap();
 }
@@ -415,7 +423,7 @@ fn unusable_folder_is_refused_with_its_reason() {
         wal.append(&[entry(index, 1, 300)], None).unwrap();
     }
     wal.sync().unwrap();
-    wal.release(150).unwrap();
+    wal.release(150, usize::MAX).unwrap();
     assert!(refused(&fs, 1).contains("but the state store ends at index 1, so they may"));
     let paths = segment_paths(&fs);
     fs.shared().remove_file(&paths[1]).unwrap();

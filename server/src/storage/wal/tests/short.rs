@@ -118,7 +118,7 @@ fn small_disk_keeps_its_segment_length() {
             let (mut wal, _) = Wal::open(fs.shared(), dir(), FULL, index - 1).unwrap();
             wal.append(&[entry(index, 1, MIB - 1000)], None).unwrap();
             wal.sync().unwrap();
-            wal.release(index).unwrap();
+            wal.release(index, usize::MAX).unwrap();
         }
         assert_eq!(lengths(&fs), [segment_bytes; 2]);
     }

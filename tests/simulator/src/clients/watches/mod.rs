@@ -433,7 +433,7 @@ impl WatchClients {
 
     fn open(&mut self, member: &RunningMember) {
         let id = match self.rng.one_in(3) {
-            true => hub(member).open(),
+            true => hub(member).open("a simulated client".to_owned()),
             false => hub(member).open_for_large("a simulated client".to_owned()),
         };
         self.streams.push(Stream {
