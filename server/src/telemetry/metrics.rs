@@ -147,7 +147,8 @@ metrics! {
         proposals_pending: IntGauge =
             "etcd_server_proposals_pending", "Proposals that are not committed yet.";
         proposals_failed: IntCounter = "etcd_server_proposals_failed_total", "Failed proposals.";
-        snapshot_installs: IntGauge =
+        // Only for etcd's dashboards. It stays 0, because a member installs a state by a restart.
+        _snapshot_installs: IntGauge =
             "etcd_server_snapshot_apply_in_progress_total", "1 while a state snapshot is installed.";
         late_heartbeats: IntCounter =
             "etcd_server_heartbeat_send_failures_total", "Heartbeats that the leader sent too late.";

@@ -254,16 +254,6 @@ impl Extractor for Headers<'_> {
 pub struct Trace(Context);
 
 impl Trace {
-    /// Returns the current span, if it is sent.
-    pub fn current() -> Option<Self> {
-        if !tracing::enabled!(target: TRACES, Level::INFO) {
-            return None;
-        }
-        let context = Span::current().context();
-        let is_sampled = context.span().span_context().is_sampled();
-        is_sampled.then_some(Self(context))
-    }
-
     /// Records work that is done, as a span below this one.
     pub fn record(&self, name: &'static str, began: SystemTime, ended: SystemTime) {
         self.begin(name, began).end(ended);

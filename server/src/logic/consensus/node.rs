@@ -634,7 +634,8 @@ impl Consensus {
     }
 
     /// Returns the memory used by the entries of the log, in bytes.
-    pub fn log_bytes(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn log_bytes(&self) -> usize {
         self.node.store().bytes()
     }
 

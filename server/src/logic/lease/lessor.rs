@@ -132,12 +132,7 @@ impl Lessor {
     ///
     /// # Errors
     /// `NotFound` if there is no such lease.
-    pub fn revoke(&mut self, id: i64) -> Result<Vec<Bytes>, LeaseError> {
-        self.remove(id).map(Vec::from_iter)
-    }
-
-    /// Does the same as [`Lessor::revoke`], without a copy of the keys.
-    pub(crate) fn remove(&mut self, id: i64) -> Result<BTreeSet<Bytes>, LeaseError> {
+    pub(crate) fn revoke(&mut self, id: i64) -> Result<BTreeSet<Bytes>, LeaseError> {
         let record = self.records.remove(&id).ok_or(LeaseError::NotFound)?;
         self.dirty.insert(id);
         self.changes.push(LeaseChange::Revoked(id));

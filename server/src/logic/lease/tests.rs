@@ -63,7 +63,7 @@ fn key_belongs_to_lease_of_newest_version() {
     assert!(keys_of(&lessor, 9).is_empty(), "there is no lease 9");
     lessor.reattach("a".into(), 0, 2);
     assert_eq!(lessor.keys(2, b"a").collect::<Vec<_>>(), ["b"], "keys after a");
-    assert_eq!(lessor.revoke(2).unwrap(), ["a", "b"]);
+    assert_eq!(Vec::from_iter(lessor.revoke(2).unwrap()), ["a", "b"]);
     assert!(keys_of(&lessor, 2).is_empty());
 }
 

@@ -305,15 +305,6 @@ impl KeySpace {
         self.window.get(revision)
     }
 
-    /// Returns all rows from `from` on, or `None` if the recent window lacks some of them.
-    ///
-    /// The window of a running member has a large deletion only in a compact form.
-    /// [`View::recent_rows`](super::read::View::recent_rows) returns such rows too.
-    pub fn recent_rows(&self, from: Revision) -> Option<impl Iterator<Item = &Row>> {
-        let is_held = from.main > self.window.floor() && !self.window.has_block_from(from.main);
-        is_held.then(|| self.window.rows_from(from))
-    }
-
     /// Returns the main revision up to which the state store has every row.
     pub(crate) fn window_floor(&self) -> i64 {
         self.window.floor()

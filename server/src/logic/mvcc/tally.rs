@@ -259,8 +259,8 @@ mod tests {
                 let applied = key_space.put(&put, &Store::default()).unwrap();
                 assert_eq!(applied.is_ok(), size.is_some());
                 let (Ok(applied), Some(size)) = (applied, size) else { return };
-                let mut new_rows = key_space.recent_rows(Revision::new(applied.revision, 0));
-                let bytes = new_rows.as_mut().unwrap().next().unwrap().cost_bytes();
+                let revision = Revision::new(applied.revision, 0);
+                let bytes = key_space.window.unpacked_from(revision).next().unwrap().cost_bytes();
                 assert_eq!(size.before, rows.insert(put.key, bytes));
                 assert!((size.after..=size.after + 2).contains(&bytes), "{size:?}, not {bytes}");
             }

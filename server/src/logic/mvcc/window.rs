@@ -95,22 +95,12 @@ impl Window {
         (!row.key.is_block()).then_some(&row.stored)
     }
 
-    pub(super) fn has_block_from(&self, main: i64) -> bool {
-        self.last_block >= main
-    }
-
     /// Returns all rows from `from` on, also those in blocks.
     pub(super) fn unpacked_from(&self, from: Revision) -> impl Iterator<Item = Cow<'_, Row>> {
         // The row before that position may be a block that reaches beyond `from`.
         let position = self.position(from).unwrap_or_else(|next| next.saturating_sub(1));
         let rows = self.rows.range(position..).flat_map(Row::unpacked);
         rows.skip_while(move |row| row.key.revision() < from)
-    }
-
-    /// Returns the rows and blocks that begin at `from` or later.
-    pub(super) fn rows_from(&self, from: Revision) -> impl Iterator<Item = &Row> {
-        let (Ok(position) | Err(position)) = self.position(from);
-        self.rows.range(position..)
     }
 
     /// Returns how many more keys of `range` are live at the revision `upto` than at `from`.

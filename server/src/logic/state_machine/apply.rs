@@ -295,7 +295,7 @@ impl StateMachine {
     }
 
     fn revoke(&mut self, id: i64, key_space: &mut KeySpace) -> Result<Response, ApplyError> {
-        let keys = self.lessor.remove(id)?;
+        let keys = self.lessor.revoke(id)?;
         Ok(Response::Lease { revision: key_space.delete_revoked(keys.into_iter()) })
     }
 

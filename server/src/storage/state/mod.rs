@@ -107,10 +107,12 @@ pub struct Opened {
     pub revision: i64,
     /// The generation of the store. A snapshot from another member creates a new generation.
     pub generation: u64,
-    /// The length of the file, in bytes.
-    pub file_bytes: u64,
     /// Whether redb had to read the whole file in order to repair it. This is not needed after a crash.
-    pub repaired: bool,
+    #[cfg_attr(
+        not(test),
+        expect(dead_code, reason = "the tests check that a start needs no repair")
+    )]
+    pub(crate) repaired: bool,
 }
 
 /// The disk space of a state store, in bytes.

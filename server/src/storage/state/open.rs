@@ -83,7 +83,6 @@ impl StateStore {
         let OpenFile { database, meter, repaired } = file;
         let rows = tables::row_count(&database)?;
         let flushed = tables::open_rows(&database)?;
-        let file_bytes = meter.file_bytes();
         let store = Self {
             fs,
             pacer: Arc::default(),
@@ -105,7 +104,6 @@ impl StateStore {
             applied_index: header.applied_index,
             revision: header.revision,
             generation: header.generation,
-            file_bytes,
             repaired,
         })
     }

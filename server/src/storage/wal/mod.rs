@@ -311,14 +311,6 @@ impl Wal {
         segment::remove_prepared(fs, dir)
     }
 
-    /// Returns whether `dir` contains a log.
-    ///
-    /// # Errors
-    /// If the folder cannot be listed.
-    pub fn exists(fs: &SharedFs, dir: &Path) -> Result<bool, WalError> {
-        Ok(!Segment::list(fs, dir)?.is_empty())
-    }
-
     /// Appends entries, and then the hard state. Returns the number of bytes written.
     ///
     /// The entries replace all entries of the log from the first new index on. They are durable after

@@ -66,24 +66,11 @@ impl View {
     /// A result is `None` if the key did not exist just before the change. As in etcd, it is also `None` if
     /// that moment is compacted.
     ///
+    /// Takes only the first changes, at least one, until their rows have `bytes_max`. While the caller has a valid pin at
+    /// `pinned`, later compactions do not change the result.
+    ///
     /// # Errors
     /// [`RowsError`] if the state store cannot be read.
-    pub fn previous(
-        self: &Arc<Self>,
-        changes: &[(Bytes, i64)],
-        rows: &dyn Rows,
-    ) -> Result<Vec<Option<Bytes>>, RowsError> {
-        let mut previous = Vec::with_capacity(changes.len());
-        while previous.len() < changes.len() {
-            let unread = &changes[previous.len()..];
-            previous.extend(self.previous_step(unread, usize::MAX, i64::MAX, rows)?);
-        }
-        Ok(previous)
-    }
-
-    /// Does the same as [`View::previous`] for the first changes, at least one, until their rows have `bytes_max`.
-    ///
-    /// While the caller has a valid pin at `pinned`, later compactions do not change the result.
     pub(crate) fn previous_step(
         self: &Arc<Self>,
         changes: &[(Bytes, i64)],

@@ -263,7 +263,7 @@ impl Handle {
     pub(in crate::member::runtime) fn send_replies(&self, replies: &mut Vec<(Waiter, Reply)>) {
         if !replies.is_empty() {
             let now = self.activity().0.lock().read(Instant::now());
-            self.replies().send_at(replies, Some(now));
+            self.replies().send(replies, now);
         }
     }
 }

@@ -521,7 +521,7 @@ impl Handle {
         proposer: Option<Proposer>,
     ) -> Result<Reply, RequestError> {
         let (reply, wait) = oneshot::channel();
-        let waiter = Waiter { reply, permit, lane: wakeups::lane() };
+        let waiter = Waiter { reply, _permit: permit, lane: wakeups::lane() };
         let trace = proposer.as_ref().and_then(|_| stages::trace_for_peers());
         let request = Request { id, event, waiter, proposer, trace };
         self.queue().push_request(request).map_err(|error| match error {

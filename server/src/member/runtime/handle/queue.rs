@@ -50,7 +50,7 @@ pub struct Request {
 pub struct Waiter {
     pub reply: oneshot::Sender<Reply>,
     /// Lets later proposals into the queue once this one has its reply. `None` if the request is no proposal.
-    pub permit: Option<OwnedSemaphorePermit>,
+    pub _permit: Option<OwnedSemaphorePermit>,
     /// The lane of [`Replies`](super::Replies) for the thread of the call.
     pub lane: usize,
 }
@@ -299,7 +299,7 @@ mod tests {
     use super::*;
 
     fn push(queue: &OwnerQueue, event: Event) -> Result<(), QueueError> {
-        let waiter = Waiter { reply: oneshot::channel().0, permit: None, lane: 0 };
+        let waiter = Waiter { reply: oneshot::channel().0, _permit: None, lane: 0 };
         queue.push_request(Request { id: RequestId(1), event, waiter, proposer: None, trace: None })
     }
 

@@ -61,17 +61,13 @@ impl Default for Replies {
 
 impl Replies {
     /// Hands over the replies of one round and leaves `replies` empty.
-    pub fn send(&self, replies: &mut Vec<(Waiter, Reply)>) {
-        self.send_at(replies, None);
-    }
-
-    pub(super) fn send_at(&self, replies: &mut Vec<(Waiter, Reply)>, now: Option<Reading>) {
+    pub(super) fn send(&self, replies: &mut Vec<(Waiter, Reply)>, now: Reading) {
         let mut used = [false; 1 + CLIENT_THREADS_MAX];
         for (waiter, reply) in replies.drain(..) {
             used[waiter.lane] = true;
             let mut ready = self.lanes[waiter.lane].ready.lock();
             if ready.replies.is_empty() {
-                ready.since = now;
+                ready.since = Some(now);
             }
             ready.replies.push((waiter, reply));
         }

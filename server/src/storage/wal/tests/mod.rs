@@ -408,13 +408,11 @@ fn failed_preparation_can_be_repeated() {
 #[test]
 fn unusable_folder_is_refused_with_its_reason() {
     let fs = TestFs::default();
-    assert!(!Wal::exists(&fs.shared(), dir()).unwrap());
     let refused = |fs: &TestFs, from| {
         Wal::open(fs.shared(), dir(), SMALL, from).map(|_| ()).unwrap_err().to_string()
     };
     assert!(refused(&fs, 0).contains("no log in /d/wal"));
     let mut wal = create(&fs, SMALL);
-    assert!(Wal::exists(&fs.shared(), dir()).unwrap());
     let again = Wal::create(fs.shared(), dir(), SMALL, METADATA, STAMP).map(|_| ()).unwrap_err();
     assert!(matches!(again, WalError::Present { .. }));
     wal.append(&entries(1..=100, 1), Some(&state(1, 100))).unwrap();
