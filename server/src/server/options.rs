@@ -9,8 +9,8 @@ use crate::config::{AutoCompaction, AutoDisarm, Config, REQUEST_BYTES_MAX, proce
 use crate::logic::consensus;
 use crate::logic::mvcc::Limits;
 use crate::logic::replica::{
-    self, DivergenceCheck, FlushLimits, IndexCapacity, LeaseConfig, LogLimits, MembershipConfig,
-    SpaceLimits,
+    self, DivergenceCheck, FlushGrowth, FlushLimits, IndexCapacity, LeaseConfig, LogLimits,
+    MembershipConfig, SpaceLimits,
 };
 use crate::logic::state_machine::Member;
 use crate::member::peer::StateStorage;
@@ -124,7 +124,6 @@ pub(super) fn options(
         lease_ttl_min_s: lease_ttl_min_s(election),
         index_file_interval_bytes: INDEX_FILE_INTERVAL_BYTES,
         space_limits: space_limits(config, quota_bytes),
-        flush_scale_max: process_memory::limit_bytes() as u64 / MEMORY_BYTES_PER_FLUSH_SCALE,
     })
 }
 
@@ -162,7 +161,8 @@ fn replica_config(
     // Without a quota, a low disk still raises the alarm.
     let disarm_below_bytes = SpaceLimits::disarm_below_bytes(quota_bytes.unwrap_or(u64::MAX));
     let auto_disarm = config.storage.auto_disarm;
-    let log = log_limits(process_memory::limit_bytes());
+    let memory_bytes = process_memory::limit_bytes();
+    let log = log_limits(memory_bytes);
     Ok(replica::Config {
         member: setup.member.clone(),
         consensus: consensus::Config {
@@ -181,6 +181,7 @@ fn replica_config(
             log_bytes: saturating_usize(segment_bytes).min(log.cluster_bytes),
             interval_ticks: ticks(FLUSH_INTERVAL),
             unflushed_bytes_max: batch_bytes * UNFLUSHED_BATCHES_MAX,
+            growth: FlushGrowth::up_to(memory_bytes as u64 / MEMORY_BYTES_PER_FLUSH_SCALE),
         },
         auto_compaction: match config.auto_compaction {
             AutoCompaction::Off => replica::AutoCompaction::Off,

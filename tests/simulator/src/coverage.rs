@@ -192,11 +192,12 @@ pub enum Rare {
     StateNotNeeded,
     UsersInState,
     CompressedRowSent,
+    LargerFlush,
     PersonNeeded,
 }
 
 impl Rare {
-    pub const NAMES: [(Self, &str); 16] = [
+    pub const NAMES: [(Self, &str); 17] = [
         (Self::MinorityDown, "progress beside a stopped minority"),
         (Self::MinorityCutOff, "progress beside a cut-off minority"),
         (Self::MinoritySlow, "progress beside a slow minority"),
@@ -212,6 +213,7 @@ impl Rare {
         (Self::StateNotNeeded, "a received state is not needed"),
         (Self::UsersInState, "a state snapshot has users"),
         (Self::CompressedRowSent, "a state snapshot has compressed rows"),
+        (Self::LargerFlush, "a flush has grown with the store"),
         (Self::PersonNeeded, "a fault needs a person"),
     ];
 }

@@ -99,11 +99,14 @@ pub(crate) struct QueuedWork {
     reads: VecDeque<ReadJob>,
     /// Whether the last flush deletes rows.
     is_compacting: bool,
+    /// The cost of the new rows in the last flush.
+    batch_bytes: u64,
 }
 
 impl BackgroundWork for QueuedWork {
     fn flush(&mut self, batch: FlushBatch) {
         self.is_compacting = !batch.deletions.is_empty();
+        self.batch_bytes = batch.rows.iter().map(Row::cost_bytes).sum();
         // The receiver lives as long as this member.
         let _ = self.flusher.send(Work::Flush(batch));
     }
@@ -251,6 +254,7 @@ impl Member {
             segments: Vec::new(),
             reads: VecDeque::new(),
             is_compacting: false,
+            batch_bytes: 0,
         };
         let owner = Owner::new(core, handle.clone(), queued);
         let (kv, lease, maintenance) = api::services(handle.clone(), self.metrics.clone(), LIMITS);
@@ -371,7 +375,6 @@ impl Member {
             lease_ttl_min_s: 2,
             index_file_interval_bytes: self.plan.store.index_file_interval_bytes,
             space_limits: self.plan.space_limits(LIMITS.request_bytes_max),
-            flush_scale_max: 1,
         }
     }
 }
@@ -508,6 +511,12 @@ impl RunningMember {
     pub(crate) fn check_replica(&self) -> Result<(), Violation> {
         let broken = |name| Err(Violation::new(name, format!("{:?}", self.published().raft)));
         self.owner.broken_invariant().map_or(Ok(()), broken)
+    }
+
+    /// Returns whether the limit of a flush has grown with the store, and the last flush has filled it.
+    pub(crate) fn has_larger_flush(&mut self) -> bool {
+        let batch_bytes = self.owner.background().batch_bytes;
+        self.owner.grown_batch_bytes().is_some_and(|limit_bytes| batch_bytes >= limit_bytes)
     }
 
     pub(crate) fn published(&self) -> Published {

@@ -2,6 +2,7 @@
 
 use quorate_seeds::{batch, is_long};
 use quorate_server::tools::backup::simulation::run_script;
+use quorate_simulator::coverage::Rare;
 use quorate_simulator::runner::{CatchUps, Options, Scenario, run_all};
 use quorate_simulator::{
     archive, cluster, divergence, locks, mutants, single_member, survivor, users,
@@ -21,6 +22,18 @@ fn few_seeds_keep_all_invariants() {
         assert!(summary.restarts > 20, "{members} members: {} restarts", summary.restarts);
         let CatchUps { wal_batches, state_snapshots } = summary.catch_ups;
         assert!(members == 1 || wal_batches.min(state_snapshots) > 0, "{:?}", summary.catch_ups);
+    }
+}
+
+#[test]
+fn flushes_grow_with_the_store_in_some_seeds() {
+    for (scenario, members, _) in SCENARIOS {
+        let options = Options { members, ..Options::default() };
+        // Every thirteenth seed from 18 on lets its flushes grow.
+        let run = |number| (scenario.run_seed)(18 + 13 * number, &options);
+        let summary = run_all(0, if members == 1 { 4 } else { 2 }, &run, &|_| {});
+        assert!(summary.failures.is_empty(), "{members} members: {:#?}", summary.failures);
+        assert!(summary.coverage.runs_with(Rare::LargerFlush) > 0, "{members} members");
     }
 }
 

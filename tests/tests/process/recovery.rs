@@ -11,7 +11,7 @@ use quorate_proto::etcdserverpb::{InternalRaftRequest, LeaseGrantRequest};
 use quorate_server::logic::consensus::{self, Entry, EntryKind};
 use quorate_server::logic::mvcc::{Limits, RowsError};
 use quorate_server::logic::replica::{
-    self, AutoCompaction, FlushLimits, LeaseConfig, MembershipConfig,
+    self, AutoCompaction, FlushGrowth, FlushLimits, LeaseConfig, MembershipConfig,
 };
 use quorate_server::logic::state_machine::{ConfChange, ConfChangeKind, FlushBatch, Member};
 use quorate_server::member::peer::Peers;
@@ -206,6 +206,7 @@ fn options(member: Member) -> Options {
                 log_bytes: 1 << 20,
                 interval_ticks: 10,
                 unflushed_bytes_max: 10_000,
+                growth: FlushGrowth::NONE,
             },
             auto_compaction: AutoCompaction::Off,
             compact_when_full: replica::CompactWhenFull::Never,
@@ -227,7 +228,6 @@ fn options(member: Member) -> Options {
         slow_apply: Duration::MAX,
         index_file_interval_bytes: 1 << 20,
         space_limits: None,
-        flush_scale_max: 1,
     }
 }
 

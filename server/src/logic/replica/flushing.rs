@@ -41,6 +41,28 @@ pub struct FlushLimits {
     pub interval_ticks: u64,
     /// Pause applying while this many bytes of rows wait.
     pub unflushed_bytes_max: u64,
+    /// How `batch_bytes` and `unflushed_bytes_max` grow with the store.
+    pub growth: FlushGrowth,
+}
+
+/// How the batches of a large store exceed their configured size.
+#[derive(Clone, Copy, Debug)]
+pub struct FlushGrowth {
+    /// A batch grows to the logical size of the store divided by this.
+    pub store_bytes_per_batch_byte: u64,
+    /// A batch grows to at most this many times its configured size. At least 1.
+    pub scale_max: u64,
+}
+
+impl FlushGrowth {
+    /// Batches keep their configured size.
+    pub const NONE: Self =
+        Self { store_bytes_per_batch_byte: STORE_BYTES_PER_BATCH_BYTE, scale_max: 1 };
+
+    /// Returns the growth for a member whose memory allows batches of `scale_max` times their configured size.
+    pub(crate) fn up_to(scale_max: u64) -> Self {
+        Self { scale_max: scale_max.clamp(1, SCALE_MAX), ..Self::NONE }
+    }
 }
 
 pub(super) struct Flushing {
@@ -48,8 +70,6 @@ pub(super) struct Flushing {
     configured: FlushLimits,
     /// The limits for the size that the store had at the last flush.
     limits: FlushLimits,
-    /// The most times by which a batch may grow with the memory of this member.
-    scale_max: u64,
     /// The generation of the state store. Completions of an earlier one are ignored.
     generation: u64,
     under_way: Option<UnderWay>,
@@ -73,7 +93,6 @@ impl Flushing {
         Self {
             configured: limits,
             limits,
-            scale_max: 1,
             generation,
             under_way: None,
             last_tick: 0,
@@ -84,9 +103,10 @@ impl Flushing {
 
     /// Adapts the limits to the logical size of the store.
     fn scale_to(&mut self, store_bytes: u64) {
-        let FlushLimits { batch_bytes: small_bytes, unflushed_bytes_max, .. } = self.configured;
-        let batch_bytes = (store_bytes / STORE_BYTES_PER_BATCH_BYTE)
-            .clamp(small_bytes, small_bytes.saturating_mul(self.scale_max));
+        let FlushLimits { batch_bytes: small_bytes, unflushed_bytes_max, growth, .. } =
+            self.configured;
+        let batch_bytes = (store_bytes / growth.store_bytes_per_batch_byte)
+            .clamp(small_bytes, small_bytes.saturating_mul(growth.scale_max));
         // A larger batch takes longer, so more rows may arrive meanwhile.
         let batches_max = unflushed_bytes_max / small_bytes.max(1);
         self.limits = FlushLimits {
@@ -187,9 +207,11 @@ fn meta_records(progress: &Progress, keys: &KeySpace) -> MetaRecords {
 }
 
 impl Replica {
-    /// Lets the batches of a large store grow to `scale_max` times their configured size.
-    pub(crate) fn set_flush_scale_max(&mut self, scale_max: u64) {
-        self.flushing.scale_max = scale_max.clamp(1, SCALE_MAX);
+    /// Returns the bytes of waiting rows at which a flush begins, if that limit has grown with the store.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn grown_batch_bytes(&self) -> Option<u64> {
+        let Flushing { limits, configured, .. } = &self.flushing;
+        (limits.batch_bytes > configured.batch_bytes).then_some(limits.batch_bytes)
     }
 
     /// Begins a flush of everything applied, unless one is under way. Used for an orderly stop.
@@ -267,15 +289,19 @@ mod tests {
             log_bytes: 64 << 20,
             interval_ticks: 50,
             unflushed_bytes_max: 32 << 20,
+            growth: FlushGrowth::NONE,
         };
         for (store_gib, scale_max, expected_mib) in [
             (0, 4, (4, 32)),
             (4, 4, (4, 32)),
             (10, 4, (10, 80)),
             (30, 4, (16, 128)),
+            (30, 9, (16, 128)),
             (30, 1, (4, 32)),
+            (30, 0, (4, 32)),
         ] {
-            let mut flushing = Flushing { scale_max, ..Flushing::new(small, 1, 0) };
+            let growth = FlushGrowth::up_to(scale_max);
+            let mut flushing = Flushing::new(FlushLimits { growth, ..small }, 1, 0);
             flushing.scale_to(100 << 30);
             flushing.scale_to(store_gib << 30);
             let FlushLimits { batch_bytes, unflushed_bytes_max, .. } = flushing.limits;

@@ -87,7 +87,7 @@ pub use event::{
     Capture, Committed, Effect, Event, Persist, Published, RaftState, Reply, RequestError,
     RequestId, TimeToLive,
 };
-pub use flushing::FlushLimits;
+pub use flushing::{FlushGrowth, FlushLimits};
 pub(crate) use index_compaction::{IndexCompaction, IndexFill, IndexPressure};
 pub(crate) use index_room::{Capacities, IndexCapacity};
 pub(crate) use kept_log::SpaceLeft;

@@ -45,6 +45,7 @@ impl Lone {
             log_bytes: LOG_BYTES,
             interval_ticks: 1 << 20,
             unflushed_bytes_max: 8 << 20,
+            growth: FlushGrowth::NONE,
         })
     }
 
@@ -198,6 +199,7 @@ fn writes_are_refused_while_too_many_are_unapplied() {
         log_bytes: LOG_BYTES,
         interval_ticks: 1 << 20,
         unflushed_bytes_max: 1,
+        growth: FlushGrowth::NONE,
     };
     let mut lone = Lone::with(limits).lead();
     // From here on the flusher hangs.
@@ -418,6 +420,7 @@ fn one_turn_applies_limited_entries() {
         log_bytes: LOG_BYTES,
         interval_ticks: 1 << 20,
         unflushed_bytes_max: 512 << 20,
+        growth: FlushGrowth::NONE,
     };
     let mut lone = Lone::with(flush).lead();
     lone.run((1..=20).map(put_of_a_mib));

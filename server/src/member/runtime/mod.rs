@@ -91,8 +91,6 @@ pub struct Options {
     pub index_file_interval_bytes: u64,
     /// Set if the store has a quota, and the settings allow early compaction.
     pub space_limits: Option<SpaceLimits>,
-    /// The most times by which the batches of a large store may exceed their configured size.
-    pub flush_scale_max: u64,
 }
 
 /// A member that runs on its own threads.
@@ -308,7 +306,6 @@ pub fn assemble(
     if let Some(limits) = options.space_limits {
         replica.compact_when_full(limits);
     }
-    replica.set_flush_scale_max(options.flush_scale_max);
     Ok(Assembled {
         core: Core {
             replica,

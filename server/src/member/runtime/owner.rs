@@ -275,6 +275,12 @@ impl<B: BackgroundWork> Owner<B> {
         self.replica.broken_invariant()
     }
 
+    /// Returns the bytes of waiting rows at which a flush begins, if that limit has grown with the store.
+    #[cfg(feature = "simulation")]
+    pub fn grown_batch_bytes(&self) -> Option<u64> {
+        self.replica.grown_batch_bytes()
+    }
+
     /// Returns raft's configuration after the last applied entry.
     pub fn conf_state(&self) -> &ConfState {
         self.replica.conf_state()

@@ -25,6 +25,7 @@ fn run_seed(seed: u64, options: &Options) -> SeedReport {
 fn play(seed: u64, options: &Options) -> SeedReport {
     let mut rng = Rng::new(seed);
     let mut plan = Plan::draw(&mut rng, options.members);
+    plan.grow_flushes_in_some_seeds(seed);
     let mut faults = std::mem::take(&mut plan.faults).with_all_kinds(&mut rng);
     if rng.percent(20) {
         faults = faults.with_slow_disks();

@@ -77,6 +77,14 @@ impl Plan {
             starts_alone: false,
         }
     }
+
+    /// The scenarios of full stores and slow disks do not call this. They make promises about time, and no real flush
+    /// takes a quarter of its store.
+    fn grow_flushes_in_some_seeds(&mut self, seed: u64) {
+        for member in &mut self.members {
+            member.grow_flushes_in_some_seeds(seed);
+        }
+    }
 }
 
 /// Returns whether a fault can hit a member in this role.
@@ -100,7 +108,8 @@ fn possible(fault: Fault, role: Activity) -> bool {
 
 fn run_seed(seed: u64, options: &Options) -> SeedReport {
     let mut rng = Rng::new(seed);
-    let plan = Plan::draw(&mut rng, options.members);
+    let mut plan = Plan::draw(&mut rng, options.members);
+    plan.grow_flushes_in_some_seeds(seed);
     let mut run = Run::new(plan.clone(), &mut rng, options.echo);
     let plays_failover = options.members >= 3 && (seed / 2).is_multiple_of(FAILOVER_ONE_IN);
     let played = if plays_failover { run.play_failover(&plan) } else { Ok(()) };

@@ -51,6 +51,7 @@ fn run_seed(seed: u64, options: &Options) -> SeedReport {
 fn play(seed: u64, options: &Options) -> SeedReport {
     let mut rng = Rng::new(seed);
     let mut plan = Plan::draw(&mut rng, options.members);
+    plan.grow_flushes_in_some_seeds(seed);
     let faults = std::mem::take(&mut plan.faults).with_damage();
     play_with_damage(plan, faults, &mut rng, options)
 }

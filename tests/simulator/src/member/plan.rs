@@ -1,7 +1,8 @@
 //! The settings of a simulated member: all sizes are small, so that few requests reach every mechanism.
 
 use quorate_server::logic::replica::{
-    AutoCompaction, CompactWhenFull, DivergenceCheck, FlushLimits, LogLimits, SpaceLimits,
+    AutoCompaction, CompactWhenFull, DivergenceCheck, FlushGrowth, FlushLimits, LogLimits,
+    SpaceLimits,
 };
 
 use quorate_seeds::Rng;
@@ -9,6 +10,9 @@ use quorate_seeds::Rng;
 /// The simulated counterparts of the 4 KiB up to which a write is small, and of the 32 MiB for the writes in flight.
 const SMALL_WRITE_BYTES: u64 = 700;
 pub(crate) const EXCESS_BYTES: u64 = 30_000;
+
+/// With this growth, stores of a few kilobytes get the larger flushes of stores of many gigabytes.
+const FLUSH_GROWTH: FlushGrowth = FlushGrowth { store_bytes_per_batch_byte: 4, scale_max: 4 };
 
 #[derive(Clone, Debug)]
 pub(crate) struct MemberPlan {
@@ -63,6 +67,7 @@ impl MemberPlan {
                 log_bytes: *rng.pick(&[4000, 64 << 20]),
                 interval_ticks: *rng.pick(&[2, 10, 40]),
                 unflushed_bytes_max: batch_bytes * 2,
+                growth: FlushGrowth::NONE,
             },
             log: log_limits(*rng.pick(&[0, 2000, 64 << 20])),
             fragment_bytes: *rng.pick(&[100, 600, 1 << 20]),
@@ -77,6 +82,21 @@ impl MemberPlan {
             lease_checkpoint_ms: *rng.pick(&[None, Some(2000), Some(5000)]),
             compares_disks: false,
             divergence_check: DivergenceCheck::EntriesAndCompactions,
+        }
+    }
+
+    /// Lets the flushes grow with the store in about a quarter of the seeds.
+    ///
+    /// A seed with larger flushes plays another run than without them. So this draws no random number, and spares the
+    /// seeds that find the mutants or are listed in `found-seeds.txt`. The modulus is a prime, so that the choice is
+    /// independent of the cluster's size and of the situation, which also follow from the seed.
+    pub(crate) fn grow_flushes_in_some_seeds(&mut self, seed: u64) {
+        if seed > 15 && matches!(seed % 13, 5 | 10 | 12) {
+            // Larger batches would seldom fill before the next flush is due.
+            self.flush.batch_bytes = 500;
+            self.flush.unflushed_bytes_max = 1000;
+            self.flush.log_bytes = 64 << 20;
+            self.flush.growth = FLUSH_GROWTH;
         }
     }
 
@@ -119,6 +139,7 @@ impl MemberPlan {
                 log_bytes: 64 << 20,
                 interval_ticks: 10,
                 unflushed_bytes_max: 3000,
+                growth: FlushGrowth::NONE,
             },
             log: log_limits(1000),
             quota_bytes: None,

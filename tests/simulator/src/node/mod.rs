@@ -264,6 +264,9 @@ impl Node {
         }
         if turned.is_ok() && matches!(turn, Turn::Owner | Turn::Tick) {
             process.check_replica()?;
+            if process.has_larger_flush() {
+                traffic.record.coverage.reach(Rare::LargerFlush);
+            }
         }
         self.check_turn(process, turned, traffic)
     }

@@ -90,7 +90,8 @@ fn possible(fault: Fault, activity: Activity) -> bool {
 
 fn run_seed(seed: u64, options: &Options) -> SeedReport {
     let mut rng = Rng::new(seed);
-    let plan = Plan::draw(&mut rng);
+    let mut plan = Plan::draw(&mut rng);
+    plan.member.grow_flushes_in_some_seeds(seed);
     let disk = SimFs::new(rng.next_u64());
     let mut run = Run::new(disk, plan, &mut rng, options.echo);
     run.node.faults.are_random = true;

@@ -43,6 +43,7 @@ fn replica(id: u64, initial: &[u64]) -> Replica {
             log_bytes: LOG_BYTES,
             interval_ticks: 1 << 20,
             unflushed_bytes_max: 8 << 20,
+            growth: FlushGrowth::NONE,
         },
         auto_compaction: AutoCompaction::Off,
         compact_when_full: CompactWhenFull::Never,
