@@ -315,9 +315,11 @@ fn metrics(config: &Config) -> Arc<Metrics> {
 fn spawn_deliveries(member: &Running, threads: &ClientThreads) {
     for (runtime, lane) in threads.runtimes().zip(1..) {
         let replies = member.handle.clone();
+        runtime.spawn(replies.replies().follow_floods());
         runtime.spawn(async move { replies.replies().deliver_lane(lane).await });
     }
     let replies = member.handle.clone();
+    tokio::spawn(replies.replies().follow_floods());
     tokio::spawn(async move { replies.replies().deliver().await });
     let watches = member.handle.clone();
     tokio::spawn(async move {

@@ -195,10 +195,32 @@ pub(crate) fn open_files_ceiling(limit: Rlimit) -> Option<u64> {
 
 /// Sets the time slice of the current thread. 0 stands for the usual slice.
 pub(crate) fn set_time_slice(slice_ns: u64) -> io::Result<()> {
+    set_scheduling(None, slice_ns)
+}
+
+/// Moves the current thread from the usual scheduling policy to `SCHED_BATCH`, or back, and resets its time slice.
+///
+/// Returns `false` if the thread has any other policy. An administrator has chosen that one, so it stays.
+pub(crate) fn set_batch_policy(is_batch: bool) -> io::Result<bool> {
+    let (from, to) = match is_batch {
+        true => (libc::SCHED_OTHER, libc::SCHED_BATCH),
+        false => (libc::SCHED_BATCH, libc::SCHED_OTHER),
+    };
+    // SAFETY: the call takes no pointer.
+    #[expect(unsafe_code, reason = "no library has a safe function for this")]
+    let current = unsafe { libc::syscall(libc::SYS_sched_getscheduler, 0) };
+    if current != libc::c_long::from(from) {
+        return Ok(false);
+    }
+    set_scheduling(Some(to.cast_unsigned()), 0).map(|()| true)
+}
+
+/// Without a `policy`, the thread keeps its own.
+fn set_scheduling(policy: Option<u32>, slice_ns: u64) -> io::Result<()> {
     let mut attributes = libc::sched_attr {
         size: 0,
-        sched_policy: 0,
-        sched_flags: libc::SCHED_FLAG_KEEP_POLICY as u64,
+        sched_policy: policy.unwrap_or(0),
+        sched_flags: if policy.is_some() { 0 } else { libc::SCHED_FLAG_KEEP_POLICY as u64 },
         sched_nice: rustix::process::getpriority_process(None)?,
         sched_priority: 0,
         sched_runtime: slice_ns,

@@ -105,6 +105,10 @@ pub(crate) fn set_time_slice(_slice_ns: u64) -> io::Result<()> {
     Ok(())
 }
 
+pub(crate) fn set_batch_policy(_is_batch: bool) -> io::Result<bool> {
+    Ok(false)
+}
+
 pub(crate) fn register_process_metrics(_registry: &Registry) -> prometheus::Result<()> {
     Ok(())
 }

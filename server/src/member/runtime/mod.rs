@@ -7,6 +7,7 @@
 //! - [`DiskReports`] carries the comparison of the members' disks between the threads.
 //! - `bump` raises the revision of a member that continues a lost cluster alone.
 //! - `pacing` decides when background writes yield to the WAL.
+//! - `preemption` decides whether a thread that wakes may take a core from another one.
 //! - `quota_report` tells the other threads and the logs which quota counts.
 //! - `room_report` tells waiting writes and the logs about the room in the store.
 //! - `repair` replaces a damaged state store by the state of a peer.
@@ -23,6 +24,7 @@ mod log;
 mod log_reader;
 mod owner;
 mod pacing;
+mod preemption;
 mod quota_report;
 pub(crate) mod recovery;
 pub mod repair;
@@ -31,7 +33,6 @@ mod room_report;
 mod scrub_pace;
 pub(crate) mod survivor;
 mod thread;
-mod time_slice;
 mod timings;
 
 use std::sync::Arc;

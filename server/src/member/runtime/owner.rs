@@ -20,11 +20,11 @@ use super::flusher_thread::{ABANDON_TIMEOUT, FlusherThread};
 use super::leader_log::LeaderLog;
 use super::log::{LogWriter, SegmentJob};
 use super::log_reader::{LogReader, ReadJob, ReaderThread};
+use super::preemption::OwnerPreemption;
 use super::quota_report;
 use super::revision_ages::AgeRecorder;
 use super::room_report;
 use super::thread::Thread;
-use super::time_slice::TimeSlice;
 use super::timings::Timings;
 use super::{Core, RunError};
 use crate::logic::consensus::ConfState;
@@ -132,19 +132,21 @@ impl Owner<Threads> {
     fn serve(&mut self, tick: Duration) -> Result<(), RunError> {
         let mut last_tick = Instant::now();
         let mut next_tick = last_tick + tick;
-        let (mut time_slice, mut batches) = (TimeSlice::default(), 0);
+        let mut preemption = OwnerPreemption::default();
         loop {
+            let applied_before = self.published.raft.applied_index;
             self.round()?;
+            let applied = self.published.raft.applied_index - applied_before;
+            preemption.note_batch(applied.max(self.waiting.len() as u64));
             self.handle.queue().set_read_round(self.replica.has_read_round());
             let deadline = if self.has_work() { Instant::now() } else { next_tick };
             let batch = self.borrower.next_batch(&self.handle, deadline);
-            batches += 1;
             if self.take(batch)? {
                 return Ok(());
             }
             let now = Instant::now();
             if now >= next_tick {
-                time_slice.adapt(std::mem::take(&mut batches), now - last_tick);
+                self.handle.replies().report_flood(preemption.tick(now - last_tick));
                 self.borrower.drain_sockets(&self.handle);
                 let has_peers = !self.published.raft.leads_alone;
                 self.borrower.adapt(&self.handle, now - last_tick, has_peers);

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::Waiter;
 use super::activity::Reading;
@@ -17,6 +17,7 @@ use crate::logic::mvcc::read::View;
 use crate::logic::mvcc::{CachedRows, Rows, RowsError};
 use crate::logic::replica::Reply;
 use crate::logic::watch::Hub;
+use crate::member::runtime::preemption;
 
 thread_local! {
     /// The lane of this thread. Lane 0 belongs to the main thread, and serves all threads without a lane.
@@ -38,6 +39,8 @@ pub(super) fn lane() -> usize {
 /// Replies on their way from the owner to the requests that wait for them.
 pub struct Replies {
     lanes: [Lane; 1 + CLIENT_THREADS_MAX],
+    /// Whether the member is flooded, as `preemption` defines it.
+    flood: watch::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -55,7 +58,7 @@ struct Ready {
 
 impl Default for Replies {
     fn default() -> Self {
-        Self { lanes: std::array::from_fn(|_| Lane::default()) }
+        Self { lanes: std::array::from_fn(|_| Lane::default()), flood: watch::Sender::new(false) }
     }
 }
 
@@ -74,6 +77,16 @@ impl Replies {
         for (lane, _) in self.lanes.iter().zip(used).filter(|(_, is_used)| *is_used) {
             lane.arrived.notify_one();
         }
+    }
+
+    /// Tells the client threads whether the member is flooded. Only a change wakes them.
+    pub(in crate::member::runtime) fn report_flood(&self, is_flooded: bool) {
+        self.flood.send_if_modified(|known| std::mem::replace(known, is_flooded) != is_flooded);
+    }
+
+    /// Returns a task that keeps its thread from preempting others during floods. Spawn it on each client thread.
+    pub(crate) fn follow_floods(&self) -> impl Future<Output = ()> + use<> {
+        preemption::follow_floods(self.flood.subscribe())
     }
 
     /// Passes replies on to their requests, for ever. Spawn this on the main thread.
