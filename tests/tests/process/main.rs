@@ -64,6 +64,8 @@ mod peer_pages;
 mod pieces;
 mod plaintext;
 mod point_in_time;
+#[cfg(all(target_os = "linux", not(quorate_portable)))]
+mod preemption;
 mod quotas;
 mod recover_file;
 mod recovery;

@@ -10,6 +10,8 @@
 //!   nothing. With the policy `SCHED_BATCH`, the owner thread and the client threads wait until a core is free, or until the
 //!   other thread's slice ends. They then find more requests at once, which saves another sixth. The same policy would
 //!   make a lone client on a busy machine four times slower, so it ends with the flood.
+//!
+//! A thread that begins during a flood inherits the policy, and keeps it. All such threads wait for the disk.
 
 use std::time::Duration;
 

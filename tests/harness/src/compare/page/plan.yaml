@@ -47,12 +47,14 @@ runs:
 tables:
   - heading: Under kube-apiserver
     ratios:
-      - &cpu ["CPU under `kube-apiserver`", kubernetes, api_server_cpu, s]
-      - &installed ["the same, built by `cargo install`", kubernetes-installed, api_server_cpu, s]
-      - [CPU with TLS, kubernetes-tls, api_server_cpu, s]
+      - &cpu ["CPU under `kube-apiserver`", kubernetes-installed, api_server_cpu, s]
+      - &memory ["anonymous memory under `kube-apiserver`", kubernetes-installed, api_server_anonymous, MiB]
+      - [resident memory, kubernetes-installed, api_server_resident, MiB]
+  - heading: Under kube-apiserver
+    ratios:
+      - [CPU with profile-guided optimization, kubernetes, api_server_cpu, s]
+      - [the same with TLS, kubernetes-tls, api_server_cpu, s]
       - [CPU per minute at 40 writes a second, kubernetes-steady, steady_cpu, s]
-      - &memory ["anonymous memory under `kube-apiserver`", kubernetes, api_server_anonymous, MiB]
-      - [resident memory, kubernetes, api_server_resident, MiB]
       - &syncs ["syncs under `kube-apiserver`", kubernetes-syncs, api_server_syncs, ""]
   - heading: One of three members fails
     columns: [[Quorate, faults, ours], [etcd, faults, etcd]]
@@ -83,6 +85,7 @@ tables:
       - ["streamed ranges of 1,000 keys", rate-range-stream, rate, a second]
       - ["puts in JSON", rate-gateway-put, rate, a second]
       - ["linearizable gets in JSON", rate-gateway-range, rate, a second]
+      - ["updates of Leases, of 13,000 that are due", rate-node-leases, rate, a second]
   - heading: Rates of small requests
     ratios:
       - ["CPU: puts to the leader", rate-leader-put, request_cpu, µs]
@@ -222,4 +225,4 @@ tables:
       - [time to restore a million revisions, replay, s]
 
 # The table of the README, and the picture.
-headlines: [*cpu, *installed, *memory, *syncs, *pause, *latency, *start, *backup, *restore, *store]
+headlines: [*cpu, *memory, *syncs, *pause, *latency, *start, *backup, *restore, *store]
