@@ -135,4 +135,4 @@ mod text;
 pub mod tools;
 
 // Only for `main.rs`, which is a crate of its own.
-pub use crate::platform::{own_program, set_process_name};
+pub use crate::platform::{leave_batch_policy, own_program, set_process_name};

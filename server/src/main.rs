@@ -11,7 +11,7 @@ use quorate_server::config::{self, Config};
 use quorate_server::storage::data_dir::exit;
 use quorate_server::storage::state::panics;
 use quorate_server::telemetry::Traces;
-use quorate_server::{own_program, server, set_process_name, telemetry};
+use quorate_server::{leave_batch_policy, own_program, server, set_process_name, telemetry};
 
 /// Other systems keep their own allocator, because jemalloc has no background threads on macOS.
 #[cfg(target_os = "linux")]
@@ -203,6 +203,7 @@ fn restart() -> ExitCode {
     let mut args = std::env::args_os();
     let name = args.next().unwrap_or_default();
     telemetry::flush_logs();
+    leave_batch_policy();
     // The variable keeps an invalid quota file from stopping this start.
     let error = match own_program() {
         Ok(program) => Command::new(program).arg0(name).args(args).env(OWN_RESTART, "1").exec(),

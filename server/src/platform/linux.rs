@@ -14,6 +14,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Once;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use prometheus::Registry;
 use prometheus::process_collector::ProcessCollector;
@@ -27,6 +28,9 @@ use rustix::process::{
 use socket2::Socket;
 
 pub(super) const IS_LINUX: bool = true;
+
+/// [`set_batch_policy`] has found the usual policy on a thread, so `SCHED_BATCH` is not the choice of an administrator.
+static HAS_OWN_BATCH_POLICY: AtomicBool = AtomicBool::new(false);
 
 /// For `sync_file_range`, a length of 0 reaches to the end of the file.
 const WHOLE_FILE: Range<u64> = 0..0;
@@ -212,7 +216,18 @@ pub(crate) fn set_batch_policy(is_batch: bool) -> io::Result<bool> {
     if current != libc::c_long::from(from) {
         return Ok(false);
     }
+    HAS_OWN_BATCH_POLICY.store(true, Ordering::Relaxed);
     set_scheduling(Some(to.cast_unsigned()), 0).map(|()| true)
+}
+
+/// Returns the current thread to the usual policy, if this process has given `SCHED_BATCH` to it or to its parent.
+///
+/// A new thread inherits the policy, and so does a program after `exec`. Neither would learn when the flood ends.
+pub fn leave_batch_policy() {
+    if HAS_OWN_BATCH_POLICY.load(Ordering::Relaxed) {
+        // The same call has worked before.
+        let _ = set_batch_policy(false);
+    }
 }
 
 /// Without a `policy`, the thread keeps its own.

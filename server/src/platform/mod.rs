@@ -24,7 +24,7 @@ mod system;
 mod system;
 
 pub(crate) use system::*;
-pub use system::{own_program, set_process_name};
+pub use system::{leave_batch_policy, own_program, set_process_name};
 
 /// The program that opens a file in the user's browser.
 pub(crate) const OPENER: &str = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };

@@ -109,6 +109,8 @@ pub(crate) fn set_batch_policy(_is_batch: bool) -> io::Result<bool> {
     Ok(false)
 }
 
+pub fn leave_batch_policy() {}
+
 pub(crate) fn register_process_metrics(_registry: &Registry) -> prometheus::Result<()> {
     Ok(())
 }

@@ -21,6 +21,7 @@ const RUNTIME_FILES: u64 = 4;
 pub(crate) fn runtime() -> io::Result<Runtime> {
     Builder::new_current_thread()
         .enable_all()
+        .on_thread_start(crate::platform::leave_batch_policy)
         .on_thread_park(scheduler::note_idle)
         .max_blocking_threads(READING_THREADS_MAX)
         .build()

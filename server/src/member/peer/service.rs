@@ -97,7 +97,10 @@ impl PeerServer {
             tokio::spawn(async move { run(served.member.get_or_init(|| member)).await });
             Some(handle)
         };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .on_thread_start(crate::platform::leave_batch_policy)
+            .build();
         let runtime = runtime.expect("the system has an event queue for another thread");
         let runtime = Arc::new(PeerRuntime::new(runtime));
         let serve = move || {

@@ -119,6 +119,7 @@ impl Owner<Threads> {
 
     fn run_to_end(&mut self, tick: Duration) -> Result<(), RunError> {
         let result = self.serve(tick);
+        self.handle.replies().report_flood(false);
         self.borrower.resign();
         self.begin_stop(result)?;
         while !self.flush_rest()? {
@@ -137,7 +138,9 @@ impl Owner<Threads> {
             let applied_before = self.published.raft.applied_index;
             self.round()?;
             let applied = self.published.raft.applied_index - applied_before;
-            preemption.note_batch(applied.max(self.waiting.len() as u64));
+            // Without a leader, requests wait for an election, which needs prompt wake-ups.
+            let waiting = if self.published.raft.leader_id == 0 { 0 } else { self.waiting.len() };
+            preemption.note_batch(applied.max(waiting as u64));
             self.handle.queue().set_read_round(self.replica.has_read_round());
             let deadline = if self.has_work() { Instant::now() } else { next_tick };
             let batch = self.borrower.next_batch(&self.handle, deadline);

@@ -8,10 +8,8 @@
 //! - **A busy member keeps the usual slice.** Its threads would interrupt each other, which costs a sixth more CPU.
 //! - **A flooded member preempts no thread.** Its requests mostly wait for each other, so a prompt wake-up gains them
 //!   nothing. With the policy `SCHED_BATCH`, the owner thread and the client threads wait until a core is free, or until the
-//!   other thread's slice ends. They then find more requests at once, which saves another sixth. The same policy would
+//!   other thread's slice ends. They then find more requests at once, which saves about a fifth. The same policy would
 //!   make a lone client on a busy machine four times slower, so it ends with the flood.
-//!
-//! A thread that begins during a flood inherits the policy, and keeps it. All such threads wait for the disk.
 
 use std::time::Duration;
 
@@ -25,9 +23,9 @@ const SHORTEST_SLICE_NS: u64 = 100_000;
 const USUAL_SLICE: u64 = 0;
 /// Below this rate of batches, an owner thread mostly waits.
 const IDLE_BATCHES_PER_SECOND_MAX: u32 = 1000;
-/// A member is flooded if it has so many requests in progress, or applies so many entries at once...
+/// The backlog of a flood: the requests that wait for the owner thread, or the entries that it applies at once.
 const FLOOD_BACKLOG_MIN: u64 = 32;
-/// ... in each of so many ticks in a row. So a single burst does not slow the requests after it.
+/// The ticks in a row that must have such a backlog, so that a single burst does not slow the requests after it.
 const FLOOD_TICKS_MIN: u32 = 2;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,8 +54,7 @@ pub(super) struct OwnerPreemption {
     policy: BatchPolicy,
 }
 
-/// The policy of the current thread. It returns to the usual one when this is dropped, because a member that restarts by
-/// `exec` would otherwise inherit `SCHED_BATCH`, and take it for its administrator's choice.
+/// The policy of the current thread, which returns to the usual one when this is dropped.
 #[derive(Default)]
 struct BatchPolicy {
     is_set: bool,
@@ -118,7 +115,9 @@ impl Drop for BatchPolicy {
 pub(super) async fn follow_floods(mut is_flooded: watch::Receiver<bool>) {
     let mut policy = BatchPolicy::default();
     while is_flooded.changed().await.is_ok() {
-        policy.set(*is_flooded.borrow_and_update());
+        // The borrow holds a lock that the owner thread takes at each tick, so it ends before the system calls.
+        let is_batch = *is_flooded.borrow_and_update();
+        policy.set(is_batch);
     }
 }
 
@@ -147,6 +146,29 @@ mod tests {
         }
     }
 
+    #[test]
+    fn only_idle_thread_has_short_slice() {
+        let slice = || {
+            // Only kernels with debug information about the scheduler have this file.
+            let known = std::fs::read_to_string("/proc/thread-self/sched").ok()?;
+            let line = known.lines().find(|line| line.starts_with("se.slice"))?;
+            line.split_whitespace().last()?.parse::<u64>().ok()
+        };
+        let Some(usual) = slice() else { return };
+        let mut preemption = OwnerPreemption::default();
+        for (batches, backlog, expected) in [
+            (99, 1, SHORTEST_SLICE_NS),
+            (100, 1, usual),
+            (1, 500, SHORTEST_SLICE_NS),
+            (1, 500, usual),
+            (0, 0, SHORTEST_SLICE_NS),
+        ] {
+            (0..batches).for_each(|_| preemption.note_batch(backlog));
+            preemption.tick(TICK);
+            assert_eq!(slice(), Some(expected), "{batches} batches of {backlog}");
+        }
+    }
+
     /// Returns the kernel's view of the policy of this thread.
     #[cfg(all(target_os = "linux", not(quorate_portable)))]
     fn policy() -> i32 {
@@ -171,6 +193,16 @@ mod tests {
         }
         drop(task);
         assert_eq!(policy(), libc::SCHED_OTHER);
+    }
+
+    #[cfg(all(target_os = "linux", not(quorate_portable)))]
+    #[test]
+    fn reading_thread_does_not_inherit_the_policy() {
+        let runtime = crate::member::net::runtime().unwrap();
+        let mut flooded = BatchPolicy::default();
+        flooded.set(true);
+        assert_eq!(policy(), libc::SCHED_BATCH);
+        assert_eq!(runtime.block_on(runtime.spawn_blocking(policy)).unwrap(), libc::SCHED_OTHER);
     }
 
     #[cfg(all(target_os = "linux", not(quorate_portable)))]
