@@ -171,6 +171,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "logic::state_machine",
             "logic::consensus",
             "logic::mvcc",
+            "platform",
         ],
     ),
     (
@@ -271,6 +272,7 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("Endpoint", &["member::net"]),
     // `consensus` reads changes of the configuration from entries. `config` shares its parsers with the plugin.
     // `backup` shares the variables and the reports of Jobs with the operator.
+    // `text` and `manifest` share the rule for printable characters with the quoting for a shell.
     (
         "quorate_proto",
         &[
@@ -288,6 +290,8 @@ const CONFINED: &[(&str, &[&str])] = &[
             "logic::consensus",
             "logic::usage",
             "config",
+            "text",
+            "tools::manifest",
         ],
     ),
 ];
