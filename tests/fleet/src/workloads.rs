@@ -345,8 +345,8 @@ fn report_of(pod: &Pod) -> Option<Report> {
 
     let mut report = Report { revision: Some(REVISION), ..Report::default() };
     match args.get(1)?.as_str() {
-        // The check of a target asks for a snapshot that does not exist.
-        "status" => return Some(Report::failure(Fault::MissingSnapshot, "no such snapshot")),
+        // The check of a target succeeds once it has reached the target, and finds no snapshot.
+        "status" => return Some(Report::default()),
         "resume" if is_in_doubt => {
             report = Report::failure(Fault::Doubt, "two backups may be the newest");
             report.candidates = vec!["a.db".to_owned(), "b.db".to_owned()];
