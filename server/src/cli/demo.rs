@@ -34,7 +34,7 @@ use crate::tools::client::{Credentials, DialOptions, Login};
 use crate::tools::console::Console;
 
 /// The flag that secures the cluster.
-pub const TLS: &str = "tls";
+pub(crate) const TLS: &str = "tls";
 const SAMPLE: &str = "sample";
 /// The common name of the client certificate.
 const USER: &str = "root";

@@ -39,7 +39,7 @@ impl CommandError {
 }
 
 /// Returns the subcommand. `member_args` are the flags of a member, which name its directories.
-pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
+pub(crate) fn command(member_args: impl Iterator<Item = Arg>) -> Command {
     let shown = ["data-dir", "wal-dir", "config-file", "quorate-drop-v2"];
     let is_shown = move |arg: &Arg| shown.contains(&arg.get_id().as_str());
     let member_args: Vec<Arg> =

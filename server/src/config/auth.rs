@@ -12,14 +12,14 @@ const BCRYPT_COST_DEFAULT: u32 = 10;
 const JWT_OPTIONS: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
 
 #[derive(Clone, Debug)]
-pub struct AuthConfig {
+pub(crate) struct AuthConfig {
     /// The keys for JWTs. Without them, tokens are simple.
-    pub jwt: Option<Arc<Jwt>>,
-    pub token_ttl: Duration,
-    pub bcrypt_cost: u32,
+    pub(crate) jwt: Option<Arc<Jwt>>,
+    pub(crate) token_ttl: Duration,
+    pub(crate) bcrypt_cost: u32,
     /// Whether the common name of a client certificate names a user.
-    pub trusts_common_name: bool,
-    pub audits_writes: bool,
+    pub(crate) trusts_common_name: bool,
+    pub(crate) audits_writes: bool,
 }
 
 impl Default for AuthConfig {

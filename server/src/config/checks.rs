@@ -18,7 +18,7 @@ use crate::telemetry::{LogConfig, LogDialect, LogFormat, LogOutput, Rotation, Tr
 const QUOTA_BYTES_USUAL_MAX: u64 = 8 << 30;
 const REQUEST_BYTES_USUAL_MAX: usize = 10 << 20;
 /// The largest value of `--max-request-bytes`. One record of the log holds a whole request.
-pub const REQUEST_BYTES_MAX: usize = 128 << 20;
+pub(crate) const REQUEST_BYTES_MAX: usize = 128 << 20;
 const CACHE_BYTES_MIN: u64 = 1 << 20;
 /// Below this memory limit, the default buffers of the store shrink in proportion.
 const FULL_BUFFERS_MEMORY_BYTES: u64 = 512 << 20;

@@ -17,23 +17,23 @@ pub(crate) type Members = BTreeMap<String, Vec<Url>>;
 
 /// The members with which a cluster starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InitialCluster {
+pub(crate) struct InitialCluster {
     /// Whether an empty data directory may start this cluster. Otherwise the cluster must exist already.
-    pub is_new: bool,
-    pub cluster_id: u64,
+    pub(crate) is_new: bool,
+    pub(crate) cluster_id: u64,
     /// The ID of this member.
-    pub member_id: u64,
-    pub token: String,
+    pub(crate) member_id: u64,
+    pub(crate) token: String,
     /// In ascending order of ID.
-    pub members: Vec<InitialMember>,
+    pub(crate) members: Vec<InitialMember>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InitialMember {
-    pub id: u64,
-    pub name: String,
+pub(crate) struct InitialMember {
+    pub(crate) id: u64,
+    pub(crate) name: String,
     /// Sorted.
-    pub peer_urls: Vec<String>,
+    pub(crate) peer_urls: Vec<String>,
 }
 
 impl InitialCluster {
@@ -73,7 +73,7 @@ impl InitialCluster {
     }
 
     /// Returns the members in the form of `--initial-cluster`.
-    pub fn to_flag(&self) -> String {
+    pub(crate) fn to_flag(&self) -> String {
         let items = self
             .members
             .iter()

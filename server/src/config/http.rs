@@ -9,20 +9,20 @@ use super::urls::host_of;
 
 /// The default serves the gateway, and allows every host, but no foreign web page.
 #[derive(Clone, Debug)]
-pub struct HttpConfig {
+pub(crate) struct HttpConfig {
     /// Whether to serve the JSON gateway.
-    pub has_gateway: bool,
+    pub(crate) has_gateway: bool,
     /// The origins of the web pages that may use the member.
-    pub origins: AllowList,
+    pub(crate) origins: AllowList,
     /// The host names that a request without TLS may carry.
-    pub hosts: AllowList,
+    pub(crate) hosts: AllowList,
     /// The hosts of `--advertise-client-urls`.
-    pub advertised_hosts: AllowList,
+    pub(crate) advertised_hosts: AllowList,
 }
 
 /// Names without regard to case. The name `*` allows all names.
 #[derive(Clone, Debug, Default)]
-pub struct AllowList(Vec<String>);
+pub(crate) struct AllowList(Vec<String>);
 
 impl Default for HttpConfig {
     fn default() -> Self {
@@ -59,12 +59,12 @@ impl AllowList {
         Self(vec!["*".to_owned()])
     }
 
-    pub fn allows_all(&self) -> bool {
+    pub(crate) fn allows_all(&self) -> bool {
         self.names("*")
     }
 
     /// Returns whether the list has this very name.
-    pub fn names(&self, name: &str) -> bool {
+    pub(crate) fn names(&self, name: &str) -> bool {
         self.0.iter().any(|listed| listed.eq_ignore_ascii_case(name))
     }
 }

@@ -21,16 +21,16 @@ const RSA_KEY_BYTES_MIN: usize = 256;
 
 /// The statement that a token makes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claims {
-    pub username: String,
+pub(crate) struct Claims {
+    pub(crate) username: String,
     /// The auth revision at which the token was issued.
-    pub revision: u64,
+    pub(crate) revision: u64,
     /// Unix time from which the token is invalid. `u64::MAX` for a token without the claim `exp`.
-    pub expires_s: u64,
+    pub(crate) expires_s: u64,
 }
 
 /// Signs and verifies tokens with one algorithm and one key.
-pub struct Jwt {
+pub(crate) struct Jwt {
     method: String,
     keys: Keys,
 }
@@ -67,7 +67,7 @@ impl Jwt {
     ///
     /// # Errors
     /// A text for the administrator, if an option is missing or a key does not fit the method.
-    pub fn new(options: &BTreeMap<String, String>) -> Result<Self, String> {
+    pub(crate) fn new(options: &BTreeMap<String, String>) -> Result<Self, String> {
         let method = options.get("sign-method").cloned().unwrap_or_default();
         let public = KeyFile::read(options, "pub-key")?;
         let private = KeyFile::read(options, "priv-key")?;
@@ -81,7 +81,7 @@ impl Jwt {
     }
 
     /// Returns a token, or `None` if only a public key is configured.
-    pub fn sign(&self, claims: &Claims) -> Option<String> {
+    pub(crate) fn sign(&self, claims: &Claims) -> Option<String> {
         let Claims { username, revision, expires_s } = claims;
         let header = json!({"alg": self.method, "typ": "JWT"});
         let claims = json!({"exp": expires_s, "revision": revision, "username": username});
@@ -91,7 +91,7 @@ impl Jwt {
     }
 
     /// Returns the claims of a token that has a correct signature and is valid at the Unix time `now_s`.
-    pub fn verify(&self, token: &str, now_s: u64) -> Option<Claims> {
+    pub(crate) fn verify(&self, token: &str, now_s: u64) -> Option<Claims> {
         let (signed, signature) = token.rsplit_once('.')?;
         if !self.keys.verify(signed.as_bytes(), &BASE64.decode(signature).ok()?) {
             return None;

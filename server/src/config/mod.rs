@@ -52,29 +52,29 @@ use std::time::Duration;
 
 use crate::telemetry::{LogConfig, TraceConfig};
 
-pub use auth::AuthConfig;
+pub(crate) use auth::AuthConfig;
 pub(crate) use backend_quota::BackendQuotaFile;
-pub use checks::REQUEST_BYTES_MAX;
-pub use cluster::{InitialCluster, InitialMember, added_member_id};
-pub(crate) use cluster::{Members, parse_members};
+pub(crate) use checks::REQUEST_BYTES_MAX;
+pub use cluster::added_member_id;
+pub(crate) use cluster::{InitialCluster, InitialMember, Members, parse_members};
 pub(crate) use first_start::{FirstStart, MemberSource, RegistryConfig, SrvConfig};
 pub(crate) use flags::{member_args, member_variables, takes_value, unsupported_flags_help};
-pub use http::{AllowList, HttpConfig};
-pub(crate) use http::{authority, bare_host};
-pub use jwt::{Claims, Jwt};
+pub(crate) use http::{HttpConfig, authority, bare_host};
+pub(crate) use jwt::{Claims, Jwt};
 pub(crate) use near_miss::typos;
 pub(crate) use quorate_proto::targets::RESTORED_REVISIONS;
 pub(crate) use quotas::{Quota, QuotaFile, QuotaSource, wildcard_warning};
 pub(crate) use settings::BESIDE_FILE;
-pub use tls::{PortConfig, Schemes, SelfSigned, TlsConfig};
-pub use urls::{ListenAddr, Url};
-pub(crate) use urls::{host_of, is_same_address, is_tls};
+pub use tls::Schemes;
+pub(crate) use tls::{PortConfig, SelfSigned, TlsConfig};
+pub use urls::Url;
+pub(crate) use urls::{ListenAddr, host_of, is_same_address, is_tls};
 pub(crate) use value::{boolean, duration, integer, revision_flag, size_flag, time_ms};
 
 /// The version of etcd whose API and behaviour clients find here.
-pub const ETCD_VERSION: &str = "3.7.3";
+pub(crate) const ETCD_VERSION: &str = "3.7.3";
 /// The version of the cluster and of its storage that clients see.
-pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";
+pub(crate) const ETCD_CLUSTER_VERSION: &str = "3.7.0";
 
 /// Returns the page `/version` of the client port and the peer port.
 pub(crate) fn versions_json(apply_level: u32) -> String {
@@ -100,82 +100,82 @@ pub struct ConfigError(pub(crate) String);
 #[derive(Clone, Debug)]
 pub struct Config {
     pub member: MemberConfig,
-    pub cluster: InitialCluster,
-    pub join: JoinConfig,
-    pub membership: MembershipConfig,
-    pub raft: RaftConfig,
-    pub listen: ListenConfig,
+    pub(crate) cluster: InitialCluster,
+    pub(crate) join: JoinConfig,
+    pub(crate) membership: MembershipConfig,
+    pub(crate) raft: RaftConfig,
+    pub(crate) listen: ListenConfig,
     pub limits: LimitConfig,
     pub storage: StorageConfig,
-    pub auto_compaction: AutoCompaction,
+    pub(crate) auto_compaction: AutoCompaction,
     pub log: LogConfig,
     pub traces: Option<TraceConfig>,
-    pub monitor: MonitorConfig,
+    pub(crate) monitor: MonitorConfig,
     /// Warnings to log at the start, for example about settings without effect.
     pub notices: Vec<String>,
 }
 
 #[derive(Clone, Debug)]
 pub struct MemberConfig {
-    pub name: String,
+    pub(crate) name: String,
     pub data_dir: PathBuf,
     /// The directory of the log, if it is not in `data_dir`.
     pub wal_dir: Option<PathBuf>,
     /// The URLs that clients read from the member list, sorted.
-    pub advertise_client_urls: Vec<Url>,
+    pub(crate) advertise_client_urls: Vec<Url>,
     /// Whether to start again from this member alone, after a majority of the members was lost.
-    pub force_new_cluster: bool,
+    pub(crate) force_new_cluster: bool,
     /// Whether to convert a data directory of etcd.
-    pub migrate: bool,
+    pub(crate) migrate: bool,
     /// Whether that conversion may drop data of the v2 API.
     pub(crate) drops_v2: bool,
     /// Whether the member compares its disk with the others.
     pub(crate) avoids_slow_disks: bool,
     pub(crate) when_cut_off: WhenCutOff,
-    pub auth: AuthConfig,
+    pub(crate) auth: AuthConfig,
 }
 
 #[derive(Clone, Debug)]
-pub struct RaftConfig {
+pub(crate) struct RaftConfig {
     /// Time between two heartbeats, which is also the length of a tick.
-    pub heartbeat: Duration,
+    pub(crate) heartbeat: Duration,
     /// Ticks without a heartbeat after which an election starts.
-    pub election_ticks: u32,
-    pub pre_vote: bool,
+    pub(crate) election_ticks: u32,
+    pub(crate) pre_vote: bool,
     /// Whether the remaining TTL of long leases is persisted, so that a restart does not give them their full TTL.
-    pub lease_checkpoint: bool,
+    pub(crate) lease_checkpoint: bool,
 }
 
 /// The limit of `--quorate-client-threads`.
-pub const CLIENT_THREADS_MAX: usize = 64;
+pub(crate) const CLIENT_THREADS_MAX: usize = 64;
 
 #[derive(Clone, Debug)]
-pub struct ListenConfig {
+pub(crate) struct ListenConfig {
     /// Listeners for gRPC. They serve HTTP as well if `client_http` is empty.
-    pub client: Vec<ListenAddr>,
-    pub client_http: Vec<ListenAddr>,
+    pub(crate) client: Vec<ListenAddr>,
+    pub(crate) client_http: Vec<ListenAddr>,
     /// Listeners for metrics and health only.
-    pub metrics: Vec<ListenAddr>,
+    pub(crate) metrics: Vec<ListenAddr>,
     /// Listeners for the other members.
-    pub peer: Vec<ListenAddr>,
+    pub(crate) peer: Vec<ListenAddr>,
     /// Whether to set `SO_REUSEPORT`.
-    pub reuse_port: bool,
+    pub(crate) reuse_port: bool,
     /// The memory for unread replies and incomplete requests. 0 stands for a quarter of the memory.
-    pub client_bytes_max: usize,
+    pub(crate) client_bytes_max: usize,
     /// The threads that serve client connections, from 1 to [`CLIENT_THREADS_MAX`].
-    pub client_threads: usize,
-    pub http: HttpConfig,
-    pub http2: Http2Config,
-    pub tls: TlsConfig,
+    pub(crate) client_threads: usize,
+    pub(crate) http: HttpConfig,
+    pub(crate) http2: Http2Config,
+    pub(crate) tls: TlsConfig,
 }
 
 /// How a member with an empty data directory finds a running cluster.
 #[derive(Clone, Debug)]
-pub struct JoinConfig {
+pub(crate) struct JoinConfig {
     /// Peer URLs of the members to ask.
-    pub urls: Vec<Url>,
+    pub(crate) urls: Vec<Url>,
     /// The directory of the files `seed` and `recover`.
-    pub start_dir: Option<PathBuf>,
+    pub(crate) start_dir: Option<PathBuf>,
     /// Set while the initial members are unknown or unchecked. Until then the member neither forms nor joins a cluster.
     pub(crate) first_start: Option<FirstStart>,
     /// The reasons not to create a new member with these settings.
@@ -196,20 +196,20 @@ pub(crate) enum WhenCutOff {
 
 /// The checks before a change of the member list.
 #[derive(Clone, Copy, Debug)]
-pub struct MembershipConfig {
+pub(crate) struct MembershipConfig {
     /// Whether to refuse changes that could leave the cluster without a quorum.
-    pub strict_check: bool,
-    pub learners_max: usize,
+    pub(crate) strict_check: bool,
+    pub(crate) learners_max: usize,
 }
 
 /// Limits of each HTTP/2 connection.
 #[derive(Clone, Copy, Debug)]
-pub struct Http2Config {
-    pub concurrent_streams_max: u32,
+pub(crate) struct Http2Config {
+    pub(crate) concurrent_streams_max: u32,
     /// Time after which a silent client gets a ping; `None` sends no pings.
-    pub keepalive_interval: Option<Duration>,
+    pub(crate) keepalive_interval: Option<Duration>,
     /// Time that a client has to answer a ping.
-    pub keepalive_timeout: Duration,
+    pub(crate) keepalive_timeout: Duration,
 }
 
 /// Limits of each request.
@@ -223,7 +223,7 @@ pub struct LimitConfig {
 
 impl LimitConfig {
     /// Returns the length limit of a gRPC message: as in etcd, 512 KiB above that of a request.
-    pub fn message_bytes_max(&self) -> usize {
+    pub(crate) fn message_bytes_max(&self) -> usize {
         self.request_bytes_max.saturating_add(512 * 1024)
     }
 }
@@ -233,26 +233,26 @@ pub struct StorageConfig {
     /// Segments of the log to keep; `None` keeps all.
     pub wals_max: Option<u64>,
     /// Size of the data at which writes are refused; `None` is no quota.
-    pub quota_bytes: Option<u64>,
+    pub(crate) quota_bytes: Option<u64>,
     /// The file that overrides `quota_bytes`, and may be in `--start-dir`.
     pub(crate) quota_file: Option<BackendQuotaFile>,
     /// The file with the quotas per prefix, which may be in `--start-dir`.
     pub(crate) prefix_quotas: Option<QuotaSource>,
     /// The value of `--quorate-compress`, if it is given. Its default depends on whether the operator has started the process.
     pub(crate) compresses: Option<bool>,
-    pub auto_disarm: AutoDisarm,
+    pub(crate) auto_disarm: AutoDisarm,
     /// Whether the leader compacts history before it fills the store. With `None`, it does if a retention is set, or once
     /// a client has compacted.
-    pub compacts_when_full: Option<bool>,
+    pub(crate) compacts_when_full: Option<bool>,
     /// Memory for the newest revisions.
-    pub window_bytes: u64,
+    pub(crate) window_bytes: u64,
     /// Memory for the cache of the state store.
-    pub cache_bytes: u64,
+    pub(crate) cache_bytes: u64,
 }
 
 /// The NOSPACE alarms that the leader disarms once the data is well below the quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AutoDisarm {
+pub(crate) enum AutoDisarm {
     Off,
     /// Only the alarms that a member has raised.
     OfMembers,
@@ -262,21 +262,21 @@ pub enum AutoDisarm {
 
 /// The time between two progress notifications to a watcher that asked for them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ProgressInterval {
-    pub usual: Duration,
+pub(crate) struct ProgressInterval {
+    pub(crate) usual: Duration,
     /// Replaces `usual` from the store's first early compaction on. `usual` is a multiple of it.
-    pub after_early_compaction: Duration,
+    pub(crate) after_early_compaction: Duration,
 }
 
 impl ProgressInterval {
-    pub const fn fixed(interval: Duration) -> Self {
+    pub(crate) const fn fixed(interval: Duration) -> Self {
         Self { usual: interval, after_early_compaction: interval }
     }
 }
 
 /// The history that automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AutoCompaction {
+pub(crate) enum AutoCompaction {
     Off,
     Periodic(Duration),
     /// A number of revisions.
@@ -284,38 +284,38 @@ pub enum AutoCompaction {
 }
 
 #[derive(Clone, Debug)]
-pub struct MonitorConfig {
+pub(crate) struct MonitorConfig {
     /// Whether to measure the duration of gRPC calls by method.
-    pub extensive_metrics: bool,
+    pub(crate) extensive_metrics: bool,
     /// Requests that take longer are logged.
-    pub warning_unary_request: Duration,
+    pub(crate) warning_unary_request: Duration,
     /// Entries that take longer to apply are logged.
-    pub warning_apply: Duration,
-    pub watch_progress_interval: ProgressInterval,
-    pub corruption: CorruptionChecks,
-    pub features: Vec<FeatureGate>,
+    pub(crate) warning_apply: Duration,
+    pub(crate) watch_progress_interval: ProgressInterval,
+    pub(crate) corruption: CorruptionChecks,
+    pub(crate) features: Vec<FeatureGate>,
 }
 
 /// When the members compare their keys.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct CorruptionChecks {
+pub(crate) struct CorruptionChecks {
     /// Whether a member stops if its state differs from that of a majority.
-    pub divergence: bool,
+    pub(crate) divergence: bool,
     /// Whether a member compares its keys before it serves clients.
-    pub at_start: bool,
+    pub(crate) at_start: bool,
     /// The time between two comparisons of the current keys.
-    pub interval: Option<Duration>,
+    pub(crate) interval: Option<Duration>,
     /// The time between two looks for a new compaction, after which the keys are compared.
-    pub after_compactions: Option<Duration>,
+    pub(crate) after_compactions: Option<Duration>,
 }
 
 /// A feature gate of etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FeatureGate {
-    pub name: &'static str,
+pub(crate) struct FeatureGate {
+    pub(crate) name: &'static str,
     /// `ALPHA` or `BETA`, as in etcd.
-    pub stage: &'static str,
-    pub is_on: bool,
+    pub(crate) stage: &'static str,
+    pub(crate) is_on: bool,
 }
 
 /// Merges the command line, the environment and the configuration file, and checks the result.

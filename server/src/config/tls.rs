@@ -14,28 +14,28 @@ const SELF_SIGNED_YEARS_MAX: u32 = 1000;
 
 /// The TLS of the client port, which HTTP and metrics listeners share, and of the peer port.
 #[derive(Clone, Debug, Default)]
-pub struct TlsConfig {
-    pub client: Option<PortConfig>,
-    pub peer: Option<PortConfig>,
+pub(crate) struct TlsConfig {
+    pub(crate) client: Option<PortConfig>,
+    pub(crate) peer: Option<PortConfig>,
     /// The hosts of the peer URLs in the flags. `None` if the names in peers' certificates are not compared with hosts.
-    pub peer_hosts: Option<Vec<String>>,
+    pub(crate) peer_hosts: Option<Vec<String>>,
 }
 
 #[derive(Clone, Debug)]
-pub struct PortConfig {
-    pub settings: PortSettings,
+pub(crate) struct PortConfig {
+    pub(crate) settings: PortSettings,
     /// Set if the member makes the certificate itself.
-    pub self_signed: Option<SelfSigned>,
+    pub(crate) self_signed: Option<SelfSigned>,
     /// Whether gRPC is also served without TLS.
-    pub accepts_plaintext: bool,
+    pub(crate) accepts_plaintext: bool,
     /// The listen URLs, each with its flag.
     urls: Vec<(&'static str, Url)>,
 }
 
 #[derive(Clone, Debug)]
-pub struct SelfSigned {
-    pub hosts: Vec<String>,
-    pub days: u32,
+pub(crate) struct SelfSigned {
+    pub(crate) hosts: Vec<String>,
+    pub(crate) days: u32,
 }
 
 /// The kinds of connections that a listener accepts, or that a member can dial.
@@ -54,7 +54,7 @@ impl PortConfig {
     }
 
     /// Returns the schemes with which `flag` lists `addr`.
-    pub fn schemes(&self, flag: &str, addr: &ListenAddr) -> Schemes {
+    pub(crate) fn schemes(&self, flag: &str, addr: &ListenAddr) -> Schemes {
         let lists = |is_tls| {
             let mut urls =
                 self.urls.iter().filter(|(name, _)| *name == flag.trim_start_matches('-'));

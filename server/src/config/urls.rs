@@ -10,7 +10,7 @@ pub struct Url(String);
 
 /// The address that a listener binds.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ListenAddr {
+pub(crate) enum ListenAddr {
     Tcp(SocketAddr),
     Unix(PathBuf),
 }
@@ -20,7 +20,7 @@ impl Url {
     ///
     /// # Errors
     /// Returns a clause that names the URL and what is wrong with it.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let error = |why: &str| Err(format!("{text:?} {why}"));
         let Some((scheme, rest)) = text.split_once("://") else {
             return error("has no scheme, like http://127.0.0.1:2379");
@@ -68,7 +68,7 @@ impl Url {
         &self.0
     }
 
-    pub fn is_tls(&self) -> bool {
+    pub(crate) fn is_tls(&self) -> bool {
         is_tls(&self.0)
     }
 
@@ -76,7 +76,7 @@ impl Url {
     ///
     /// # Errors
     /// Returns a clause that names the URL and what is wrong with it.
-    pub fn listen_addr(&self) -> Result<ListenAddr, String> {
+    pub(crate) fn listen_addr(&self) -> Result<ListenAddr, String> {
         match self.0.split_once("://").unwrap_or_default() {
             ("unix" | "unixs", path) => Ok(ListenAddr::Unix(PathBuf::from(path))),
             (_, host) => {

@@ -13,7 +13,7 @@
 //! - [`watch`]: finds and encodes the events of each watcher. Must not delay the owner thread.
 //! - `usage`: adds up keys by prefix, for members and commands. Must not need memory for each key.
 
-pub mod auth;
+pub(crate) mod auth;
 pub mod consensus;
 pub mod lease;
 pub mod mvcc;

@@ -18,10 +18,10 @@
 
 pub mod api;
 pub(crate) mod fair;
-pub mod grpc;
-pub mod http;
+pub(crate) mod grpc;
+pub(crate) mod http;
 pub(crate) mod load;
-pub mod net;
+pub(crate) mod net;
 pub mod peer;
 pub(crate) mod quota;
 pub mod runtime;

@@ -26,7 +26,7 @@ const RUN_PARTS_MAX: usize = if cfg!(test) { 4 } else { 256 };
 
 /// Each file must be open only once at a time, because two handles do not share their batches.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct BulkFs;
+pub(crate) struct BulkFs;
 
 impl FileSystem for BulkFs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>> {

@@ -53,16 +53,16 @@ const INDEX_FILE_RETRY_DOUBLINGS: u32 = 6;
 const INDEX_FILE_BYTES_PER_INTERVAL: u64 = if cfg!(test) { 2000 } else { 8 << 20 };
 
 #[derive(Clone, Debug)]
-pub struct FlusherOptions {
-    pub index_dir: PathBuf,
-    pub cluster_id: u64,
+pub(crate) struct FlusherOptions {
+    pub(crate) index_dir: PathBuf,
+    pub(crate) cluster_id: u64,
     /// The number of flushed bytes after which a new index file is written, if the index is small.
-    pub index_file_interval_bytes: u64,
+    pub(crate) index_file_interval_bytes: u64,
 }
 
 impl FlusherOptions {
     /// Returns options with the default interval of [`INDEX_FILE_INTERVAL_BYTES`].
-    pub fn new(index_dir: PathBuf, cluster_id: u64) -> Self {
+    pub(crate) fn new(index_dir: PathBuf, cluster_id: u64) -> Self {
         Self { index_dir, cluster_id, index_file_interval_bytes: INDEX_FILE_INTERVAL_BYTES }
     }
 }
@@ -182,7 +182,7 @@ impl IndexFileProgress {
 
 impl FlusherError {
     /// Returns whether the state store is damaged.
-    pub fn is_damage(&self) -> bool {
+    pub(crate) fn is_damage(&self) -> bool {
         match self {
             Self::Flush(FlushError::Failed { fault, .. })
             | Self::Rewrite(RewriteError::Store { fault, .. })
@@ -196,7 +196,7 @@ impl FlusherError {
 impl Flusher {
     /// Returns a flusher for `store`. `index_file_revision` is the revision of the index file that the start
     /// loaded, or 0 if it loaded none.
-    pub fn new(
+    pub(crate) fn new(
         (fs, options): (SharedFs, FlusherOptions),
         store: StateStore,
         view: Arc<View>,
@@ -235,13 +235,13 @@ impl Flusher {
     }
 
     /// Requests a rewrite, even if little space is unused. Returns false if the member is stopping.
-    pub fn request_rewrite(&mut self) -> bool {
+    pub(crate) fn request_rewrite(&mut self) -> bool {
         self.rewrite.is_wanted = !self.rewrite.is_stopping;
         self.rewrite.is_wanted
     }
 
     /// Requests an index file, if rows were flushed since the last one.
-    pub fn request_index_file(&mut self) {
+    pub(crate) fn request_index_file(&mut self) {
         let ends_increments = self.rewrite.is_stopping && self.index_file.has_increments();
         let is_needed = self.store.revision() > self.index_file.revision || ends_increments;
         if is_needed && self.index_file.wanted.is_none() {
@@ -250,7 +250,7 @@ impl Flusher {
     }
 
     /// Returns whether a rewrite is running or requested.
-    pub fn is_rewriting(&self) -> bool {
+    pub(crate) fn is_rewriting(&self) -> bool {
         self.rewrite.is_wanted || self.rewrite.under_way.is_some()
     }
 

@@ -27,11 +27,11 @@ pub struct FreeSpace {
 
 impl FreeSpace {
     /// Returns the threshold below which free space is low.
-    pub fn low_bytes(self) -> u64 {
+    pub(crate) fn low_bytes(self) -> u64 {
         (self.total_bytes / 10).clamp(LOW_BYTES_MIN, LOW_BYTES_MAX).min(self.total_bytes / 4)
     }
 
-    pub fn is_low(self) -> bool {
+    pub(crate) fn is_low(self) -> bool {
         self.free_bytes < self.low_bytes()
     }
 
@@ -43,7 +43,7 @@ impl FreeSpace {
 }
 
 /// The file systems that a member writes to.
-pub struct DiskMonitor {
+pub(crate) struct DiskMonitor {
     fs: SharedFs,
     data_dir: PathBuf,
     wal_dir: PathBuf,
@@ -52,20 +52,20 @@ pub struct DiskMonitor {
 
 /// The result of [`DiskMonitor::check`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DiskSpace {
-    pub data: FreeSpace,
+pub(crate) struct DiskSpace {
+    pub(crate) data: FreeSpace,
     /// Equals `data`, unless `--wal-dir` puts the log on another file system.
-    pub log: FreeSpace,
+    pub(crate) log: FreeSpace,
 }
 
 impl DiskSpace {
-    pub fn is_low(&self) -> bool {
+    pub(crate) fn is_low(&self) -> bool {
         self.data.is_low() || self.log.is_low()
     }
 }
 
 impl DiskMonitor {
-    pub fn new(fs: SharedFs, data_dir: &DataDir) -> Self {
+    pub(crate) fn new(fs: SharedFs, data_dir: &DataDir) -> Self {
         let (data_dir, wal_dir) = (data_dir.path().to_owned(), data_dir.wal_dir().to_owned());
         Self { fs, data_dir, wal_dir, was_low: false }
     }
@@ -74,7 +74,7 @@ impl DiskMonitor {
     ///
     /// # Errors
     /// If a file system cannot be measured.
-    pub fn check(&mut self) -> io::Result<DiskSpace> {
+    pub(crate) fn check(&mut self) -> io::Result<DiskSpace> {
         let space = DiskSpace {
             data: self.fs.free_space(&self.data_dir)?,
             log: self.fs.free_space(&self.wal_dir)?,
@@ -100,7 +100,7 @@ impl DiskMonitor {
 }
 
 /// Logs which file system is full, for a member that ended because of it.
-pub fn log_full_disks<'a>(fs: &SharedFs, folders: impl IntoIterator<Item = &'a Path>) {
+pub(crate) fn log_full_disks<'a>(fs: &SharedFs, folders: impl IntoIterator<Item = &'a Path>) {
     for folder in folders {
         // A folder that cannot be measured has an error of its own.
         let Ok(space) = fs.free_space(folder) else { continue };

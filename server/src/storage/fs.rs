@@ -143,13 +143,13 @@ pub enum OpenMode {
 }
 
 /// Returns whether an operation failed because the disk is full, or because the user's quota is used up.
-pub fn is_storage_full(error: &io::Error) -> bool {
+pub(crate) fn is_storage_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Returns whether an operation failed because too many files are open. Such an error says nothing about the
 /// disk.
-pub fn is_out_of_files(error: &io::Error) -> bool {
+pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
     let errno = error.raw_os_error();
     [Errno::MFILE, Errno::NFILE].iter().any(|none_left| errno == Some(none_left.raw_os_error()))
 }

@@ -2,13 +2,13 @@
 //! files. It also has the file format of backups. Must not decide when to write.
 
 pub mod backup;
-pub mod bulk_fs;
+pub(crate) mod bulk_fs;
 pub mod data_dir;
-pub mod etcd;
+pub(crate) mod etcd;
 pub mod flusher;
 pub mod free_space;
 pub mod fs;
-pub mod index_file;
+pub(crate) mod index_file;
 pub mod os_fs;
 pub(crate) mod paced;
 pub mod state;

@@ -33,7 +33,7 @@ pub struct OsFs;
 ///
 /// # Errors
 /// If the permissions of `path` cannot be read.
-pub fn is_open_to_others(path: &Path) -> io::Result<bool> {
+pub(crate) fn is_open_to_others(path: &Path) -> io::Result<bool> {
     Ok(fs::metadata(path)?.permissions().mode() & OTHERS != 0)
 }
 
@@ -131,7 +131,7 @@ fn or_here(path: &Path) -> &Path {
 ///
 /// # Errors
 /// As [`std::fs::File::open`].
-pub fn open_read_only(path: &Path) -> io::Result<Box<dyn File>> {
+pub(crate) fn open_read_only(path: &Path) -> io::Result<Box<dyn File>> {
     Ok(Box::new(OsFile(fs::File::open(path)?)))
 }
 

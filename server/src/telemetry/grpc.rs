@@ -54,26 +54,26 @@ const HANDLING_BOUNDS_S: &[f64] = &[
 ];
 
 /// Returns the name of a gRPC status code, for labels and logs.
-pub fn code_name(code: usize) -> &'static str {
+pub(crate) fn code_name(code: usize) -> &'static str {
     CODES.get(code).copied().unwrap_or(CODES[CODE_UNKNOWN])
 }
 
-pub struct GrpcMetrics {
+pub(crate) struct GrpcMetrics {
     methods: Vec<MethodMetrics>,
     /// Bytes of all messages from clients.
-    pub received_bytes: IntCounter,
+    pub(crate) received_bytes: IntCounter,
     /// Bytes of all messages to clients.
-    pub sent_bytes: IntCounter,
+    pub(crate) sent_bytes: IntCounter,
 }
 
 /// Counters of one method.
-pub struct MethodMetrics {
+pub(crate) struct MethodMetrics {
     /// Calls that clients began.
-    pub started: IntCounter,
+    pub(crate) started: IntCounter,
     /// Messages from clients.
-    pub received: IntCounter,
+    pub(crate) received: IntCounter,
     /// Messages to clients.
-    pub sent: IntCounter,
+    pub(crate) sent: IntCounter,
     handled: Counts,
     seconds: Option<Histogram>,
 }
@@ -81,7 +81,11 @@ pub struct MethodMetrics {
 impl GrpcMetrics {
     /// Registers counters for `methods`, each given as service, method and kind. `extensive` adds the duration of
     /// the calls.
-    pub fn new(registry: &Registry, methods: &[(&str, &str, MethodKind)], extensive: bool) -> Self {
+    pub(crate) fn new(
+        registry: &Registry,
+        methods: &[(&str, &str, MethodKind)],
+        extensive: bool,
+    ) -> Self {
         const LABELS: [&str; 3] = ["grpc_method", "grpc_service", "grpc_type"];
         let counters =
             |name, help| -> IntCounterVec { Metric::register(registry, name, help, LABELS) };
@@ -125,14 +129,14 @@ impl GrpcMetrics {
     }
 
     /// Returns the counters of the method at `index` in the list given to [`GrpcMetrics::new`].
-    pub fn method(&self, index: usize) -> &MethodMetrics {
+    pub(crate) fn method(&self, index: usize) -> &MethodMetrics {
         &self.methods[index]
     }
 }
 
 impl MethodMetrics {
     /// Counts a call that ended with the status `code` after `seconds`.
-    pub fn ended(&self, code: usize, seconds: f64) {
+    pub(crate) fn ended(&self, code: usize, seconds: f64) {
         let code = if code < CODES.len() { code } else { CODE_UNKNOWN };
         self.handled[code].fetch_add(1, Ordering::Relaxed);
         if let Some(histogram) = &self.seconds {

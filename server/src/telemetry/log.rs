@@ -28,14 +28,14 @@ const VERBOSE_LIBRARIES: [&str; 4] = ["h2", "hyper", "hyper_util", "opentelemetr
 pub struct LogConfig {
     /// The least severe messages that are logged.
     pub level: LevelFilter,
-    pub format: LogFormat,
-    pub dialect: LogDialect,
+    pub(crate) format: LogFormat,
+    pub(crate) dialect: LogDialect,
     /// Each line goes to all outputs.
-    pub outputs: Vec<LogOutput>,
+    pub(crate) outputs: Vec<LogOutput>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogFormat {
+pub(crate) enum LogFormat {
     /// `Console` if the only output is a terminal, else `Json`.
     Auto,
     /// One JSON object per line.
@@ -46,14 +46,14 @@ pub enum LogFormat {
 
 /// The field names, levels and phrases of JSON lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogDialect {
+pub(crate) enum LogDialect {
     Quorate,
     /// For filters and scripts that were written for etcd. [`LogFormat::Auto`] then means JSON on a terminal too.
     Etcd,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LogOutput {
+pub(crate) enum LogOutput {
     Stderr,
     Stdout,
     File(PathBuf),

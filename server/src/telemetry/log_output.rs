@@ -151,7 +151,7 @@ pub fn silence_other_threads() {
 }
 
 /// Returns the number of dropped lines since the start.
-pub fn dropped_lines() -> u64 {
+pub(crate) fn dropped_lines() -> u64 {
     OUTPUTS.get().map_or(0, Outputs::dropped_lines)
 }
 

@@ -20,7 +20,7 @@ const COMPRESSED: &str = ".gz";
 
 /// The settings of `--log-rotation-config-json`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rotation {
+pub(crate) struct Rotation {
     file_bytes_max: u64,
     /// `None` keeps old files of any age.
     age_max: Option<TimeDelta>,

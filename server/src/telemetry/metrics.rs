@@ -18,9 +18,9 @@ macro_rules! metrics {
         /// Every metric of the member, and the registry that prints them.
         pub struct Metrics {
             registry: Registry,
-            pub grpc: GrpcMetrics,
-            pub reads: ReadCounts,
-            $(pub $group: $Group,)*
+            pub(crate) grpc: GrpcMetrics,
+            pub(crate) reads: ReadCounts,
+            $(pub(crate) $group: $Group,)*
         }
 
         impl Metrics {
@@ -39,8 +39,8 @@ macro_rules! metrics {
             }
         }
 
-        $(pub struct $Group {
-            $(pub $metric: $Type,)*
+        $(pub(crate) struct $Group {
+            $(pub(crate) $metric: $Type,)*
         })*
     };
 }
@@ -49,10 +49,10 @@ macro_rules! metrics {
 ///
 /// `etcd_mvcc_range_total` and `etcd_mvcc_txn_total` are these and the applied ones.
 #[derive(Debug, Default)]
-pub struct ReadCounts {
-    pub ranges: AtomicU64,
+pub(crate) struct ReadCounts {
+    pub(crate) ranges: AtomicU64,
     /// Requests that read more than one range.
-    pub txns: AtomicU64,
+    pub(crate) txns: AtomicU64,
 }
 
 metrics! {
@@ -313,7 +313,7 @@ fn register_process(registry: &Registry) {
 
 impl Metrics {
     /// Publishes the version of etcd that clients see, that of the cluster, and Quorate's own.
-    pub fn set_versions(&self, etcd: &str, cluster: &str, own: &str) {
+    pub(crate) fn set_versions(&self, etcd: &str, cluster: &str, own: &str) {
         let cluster = cluster.rsplit_once('.').map_or(cluster, |(minor, _)| minor);
         for (name, help, label, version) in [
             ("etcd_server_version", "1 for the supported version of etcd.", "server_version", etcd),
@@ -326,7 +326,10 @@ impl Metrics {
     }
 
     /// Publishes feature gates, each with its name, its stage in etcd, and whether it is on.
-    pub fn set_features<'a>(&self, gates: impl IntoIterator<Item = (&'a str, &'a str, bool)>) {
+    pub(crate) fn set_features<'a>(
+        &self,
+        gates: impl IntoIterator<Item = (&'a str, &'a str, bool)>,
+    ) {
         let help = "1 for each feature gate that is on, else 0.";
         let enabled: IntGaugeVec = Metric::register(
             &self.registry,

@@ -17,28 +17,29 @@ pub(crate) mod stages;
 mod traces;
 
 pub(crate) use exporter::name_member;
-pub use grpc::{GrpcMetrics, MethodKind, MethodMetrics, code_name};
+pub use grpc::MethodKind;
+pub(crate) use grpc::{GrpcMetrics, MethodMetrics, code_name};
 pub use log::init as init_logs;
-pub use log::{LogConfig, LogDialect, LogError, LogFormat, LogOutput};
-pub use log_output::{
-    dropped_lines as dropped_log_lines, flush as flush_logs, silence_other_threads,
-};
-pub use log_rotation::Rotation;
+pub use log::{LogConfig, LogError};
+pub(crate) use log::{LogDialect, LogFormat, LogOutput};
+pub(crate) use log_output::dropped_lines as dropped_log_lines;
+pub use log_output::{flush as flush_logs, silence_other_threads};
+pub(crate) use log_rotation::Rotation;
 pub use metrics::Metrics;
 pub(crate) use traces::{Parent, RequestSpan, is_tracing};
-pub use traces::{TRACES, Trace, TraceConfig, TraceError, Traces, call_span};
+pub use traces::{Trace, TraceConfig, TraceError, Traces};
 
-pub use prometheus::{Gauge, Histogram, HistogramVec, IntCounter, IntGauge, TEXT_FORMAT};
+pub(crate) use prometheus::{Gauge, Histogram, HistogramVec, IntCounter, IntGauge, TEXT_FORMAT};
 
 /// The target of audit lines that no rate limit may drop.
-pub const AUDIT: &str = "audit";
+pub(crate) const AUDIT: &str = "audit";
 
 /// Returns the text of the innermost error, such as `Connection refused`.
-pub fn root_cause(error: &dyn std::error::Error) -> String {
+pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
 /// Returns why a server refused a call, or why the connection broke.
-pub fn status_reason(status: &tonic::Status) -> String {
+pub(crate) fn status_reason(status: &tonic::Status) -> String {
     std::error::Error::source(status).map_or_else(|| status.message().to_owned(), root_cause)
 }

@@ -32,7 +32,7 @@ use super::exporter::SpanQueue;
 use super::stages::{StageTimes, Stopwatch};
 
 /// The target of the spans that are sent.
-pub const TRACES: &str = "quorate::traces";
+pub(crate) const TRACES: &str = "quorate::traces";
 
 /// The sampling rate, once this process sends traces.
 static SAMPLED_PER_MILLION: OnceLock<u32> = OnceLock::new();
@@ -46,11 +46,11 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceConfig {
     /// The collector, as a gRPC target like `HOST:PORT` for plaintext, or as a URL with `http` or `https`.
-    pub address: String,
-    pub service_name: String,
-    pub instance_id: String,
+    pub(crate) address: String,
+    pub(crate) service_name: String,
+    pub(crate) instance_id: String,
     /// How many of a million calls are traced. A client that traces its call decides itself.
-    pub sampled_per_million: u32,
+    pub(crate) sampled_per_million: u32,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -114,7 +114,7 @@ pub(crate) fn is_tracing() -> bool {
 }
 
 /// Starts the span of a call, if the call is sampled. If the client traces the call, its span is the parent.
-pub fn call_span(path: &str, headers: &HeaderMap) -> Span {
+pub(crate) fn call_span(path: &str, headers: &HeaderMap) -> Span {
     let Some(&sampled_per_million) = SAMPLED_PER_MILLION.get() else { return Span::none() };
     // A call has only a few headers, so comparing their names is cheaper than the hashing of `contains_key`.
     let has_parent = headers.keys().any(|name| name.as_str() == "traceparent");
@@ -255,7 +255,7 @@ pub struct Trace(Context);
 
 impl Trace {
     /// Records work that is done, as a span below this one.
-    pub fn record(&self, name: &'static str, began: SystemTime, ended: SystemTime) {
+    pub(crate) fn record(&self, name: &'static str, began: SystemTime, ended: SystemTime) {
         self.begin(name, began).end(ended);
     }
 

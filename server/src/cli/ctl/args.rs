@@ -507,7 +507,7 @@ pub(super) fn missing(name: &'static str) -> Command {
 }
 
 /// Returns all commands below a command with this name.
-pub fn command(name: &'static str) -> Command {
+pub(crate) fn command(name: &'static str) -> Command {
     Command::new(name)
         .about("Reads and changes a cluster, with the commands of etcdctl")
         .after_help(

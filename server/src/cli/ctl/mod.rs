@@ -53,11 +53,11 @@ use crate::config::ETCD_VERSION;
 use args::{MISSING, Options};
 use client::Client;
 
-pub use args::command;
+pub(crate) use args::command;
 pub(super) use args::flag;
 
 /// The name of the subcommand.
-pub const NAME: &str = "ctl";
+pub(crate) const NAME: &str = "ctl";
 /// The name of the client of etcd.
 const ETCDCTL: &str = "etcdctl";
 

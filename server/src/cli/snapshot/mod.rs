@@ -65,7 +65,7 @@ struct Invocation<'a> {
 }
 
 /// Returns the subcommand. `member_args` are the flags of a member, which a restore takes as well.
-pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
+pub(crate) fn command(member_args: impl Iterator<Item = Arg>) -> Command {
     let member_args: Vec<Arg> = member_args.collect();
     Command::new(NAME)
         .about("Saves the keys of a cluster, and makes a new cluster from them")

@@ -54,7 +54,7 @@ pub enum Change {
 
 impl Change {
     /// Returns the change in a command of the Raft log.
-    pub fn of(command: InternalRaftRequest) -> Option<Self> {
+    pub(crate) fn of(command: InternalRaftRequest) -> Option<Self> {
         let secret = |hash: String| Secret(hash.into());
         let changes = [
             command.auth_enable.map(|_| Self::Enable),
@@ -113,7 +113,7 @@ impl AuthStore {
     ///
     /// # Errors
     /// The reason for the client. Every member finds the same.
-    pub fn after(&self, change: &Change) -> Result<Self, AuthError> {
+    pub(crate) fn after(&self, change: &Change) -> Result<Self, AuthError> {
         let mut next = self.clone();
         // As in etcd, the first three cases leave the revision alone.
         match change {

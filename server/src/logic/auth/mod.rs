@@ -26,13 +26,13 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use quorate_proto::authpb::Permission;
 
-pub use change::Change;
-pub use records::BUCKETS;
+pub(crate) use change::Change;
+pub(crate) use records::BUCKETS;
 use rights::Ranges;
-pub use rights::{Access, Rights};
+pub(crate) use rights::{Access, Rights};
 
 /// The name of the user and of the role that may do everything.
-pub const ROOT: &str = "root";
+pub(crate) const ROOT: &str = "root";
 
 /// All users and roles at one point of the Raft log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,11 +50,11 @@ pub struct AuthStore {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
     /// The bcrypt hash, or `None` for a user who may not have a password.
-    pub password: Option<Secret>,
+    pub(crate) password: Option<Secret>,
     /// The auth revision of the creation, or of the last password change. Older tokens are invalid.
-    pub since: u64,
+    pub(crate) since: u64,
     /// Ascending.
-    pub roles: Vec<String>,
+    pub(crate) roles: Vec<String>,
     /// The merged permissions of `roles`.
     readable: Ranges,
     writable: Ranges,
@@ -104,7 +104,7 @@ pub enum AuthError {
 }
 
 impl AuthStore {
-    pub fn is_enabled(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.is_enabled
     }
 
@@ -118,7 +118,7 @@ impl AuthStore {
         self.changes + 1
     }
 
-    pub fn token_key(&self, cluster_id: u64) -> Option<&Secret> {
+    pub(crate) fn token_key(&self, cluster_id: u64) -> Option<&Secret> {
         self.token_key.as_ref().filter(|key| cluster_of(key) == Some(cluster_id))
     }
 
@@ -130,27 +130,27 @@ impl AuthStore {
         self.roles.get(name).map(|role| &role[..])
     }
 
-    pub fn user_names(&self) -> Vec<String> {
+    pub(crate) fn user_names(&self) -> Vec<String> {
         self.users.keys().map(ToString::to_string).collect()
     }
 
-    pub fn role_names(&self) -> Vec<String> {
+    pub(crate) fn role_names(&self) -> Vec<String> {
         self.roles.keys().map(ToString::to_string).collect()
     }
 }
 
 impl User {
-    pub fn has_role(&self, role: &str) -> bool {
+    pub(crate) fn has_role(&self, role: &str) -> bool {
         self.roles.iter().any(|own| own == role)
     }
 }
 
 /// The newest applied [`AuthStore`], for all threads. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct SharedAuth(Arc<RwLock<Arc<AuthStore>>>);
+pub(crate) struct SharedAuth(Arc<RwLock<Arc<AuthStore>>>);
 
 impl SharedAuth {
-    pub fn get(&self) -> Arc<AuthStore> {
+    pub(crate) fn get(&self) -> Arc<AuthStore> {
         self.0.read().clone()
     }
 

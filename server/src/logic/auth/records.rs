@@ -21,11 +21,11 @@ use quorate_proto::authpb;
 use super::{AuthStore, Secret, User};
 
 /// The buckets of a backup that hold users and roles, ascending.
-pub const BUCKETS: [&str; 3] = ["auth", "authRoles", "authUsers"];
+pub(crate) const BUCKETS: [&str; 3] = ["auth", "authRoles", "authUsers"];
 
 impl AuthStore {
     /// Returns the records that differ from those of `old`. `None` removes a record.
-    pub fn records_since(&self, old: &Self) -> Vec<(Bytes, Option<Bytes>)> {
+    pub(crate) fn records_since(&self, old: &Self) -> Vec<(Bytes, Option<Bytes>)> {
         let mut records = Vec::new();
         let mut add = |bucket: &str, key: &str, value: Option<Vec<u8>>| {
             records.push((format!("{bucket}/{key}").into(), value.map(Bytes::from)));
@@ -54,7 +54,7 @@ impl AuthStore {
     }
 
     /// Returns the records of one of the [`BUCKETS`], as etcd stores them.
-    pub fn bucket(&self, name: &str) -> Vec<(Bytes, Bytes)> {
+    pub(crate) fn bucket(&self, name: &str) -> Vec<(Bytes, Bytes)> {
         // etcd stores the revision of a pristine store too.
         let records = self.records_since(&Self { changes: u64::MAX, ..Self::default() });
         let prefix = format!("{name}/");
@@ -66,7 +66,7 @@ impl AuthStore {
     ///
     /// # Errors
     /// The key of a record that cannot be read.
-    pub fn from_records(mut records: Vec<(Bytes, Bytes)>) -> Result<Self, Bytes> {
+    pub(crate) fn from_records(mut records: Vec<(Bytes, Bytes)>) -> Result<Self, Bytes> {
         let mut store = Self::default();
         // The revision comes before the users, and `since` after them.
         records.sort();

@@ -66,7 +66,7 @@ impl Ranges {
 
 /// The permissions of an accepted caller. Each check fails with [`AuthError::PermissionDenied`].
 #[derive(Clone, Copy, Debug)]
-pub enum Rights<'a> {
+pub(crate) enum Rights<'a> {
     /// The caller has the role `root`, or authentication is disabled.
     All,
     Of {
@@ -80,7 +80,7 @@ impl AuthStore {
     ///
     /// # Errors
     /// The author is anonymous or no user, or has a token from before the user's present password.
-    pub fn rights(&self, author: &Author) -> Result<Rights<'_>, AuthError> {
+    pub(crate) fn rights(&self, author: &Author) -> Result<Rights<'_>, AuthError> {
         if !self.is_enabled {
             return Ok(Rights::All);
         }
@@ -99,7 +99,7 @@ impl AuthStore {
 }
 
 impl<'a> Rights<'a> {
-    pub fn root(self) -> Result<(), AuthError> {
+    pub(crate) fn root(self) -> Result<(), AuthError> {
         if matches!(self, Self::All) { Ok(()) } else { Err(AuthError::PermissionDenied) }
     }
 
@@ -109,12 +109,12 @@ impl<'a> Rights<'a> {
         Some(if access == Access::Read { &user.readable } else { &user.writable })
     }
 
-    pub fn key(self, access: Access, key: &[u8]) -> Result<(), AuthError> {
+    pub(crate) fn key(self, access: Access, key: &[u8]) -> Result<(), AuthError> {
         self.ranges(access).map_or(Ok(()), |ranges| ranges.end_around(key).map(drop))
     }
 
     /// Checks every possible key of a range, whether the key exists or not.
-    pub fn range(self, access: Access, keys: &KeyRange) -> Result<(), AuthError> {
+    pub(crate) fn range(self, access: Access, keys: &KeyRange) -> Result<(), AuthError> {
         let Some(ranges) = self.ranges(access) else { return Ok(()) };
         match (&keys.end, ranges.end_around(&keys.start)?) {
             (RangeEnd::Single, _) | (_, End::Never) => Ok(()),
@@ -124,7 +124,12 @@ impl<'a> Rights<'a> {
     }
 
     /// Checks all keys of a lease. Takes one step for each permitted range, however many keys the lease has.
-    pub fn lease(self, access: Access, lease: i64, lessor: &Lessor) -> Result<(), AuthError> {
+    pub(crate) fn lease(
+        self,
+        access: Access,
+        lease: i64,
+        lessor: &Lessor,
+    ) -> Result<(), AuthError> {
         let Some(ranges) = self.ranges(access) else { return Ok(()) };
         let mut from = &b""[..];
         while let Some(key) = lessor.first_key_from(lease, from) {
@@ -134,20 +139,20 @@ impl<'a> Rights<'a> {
         Ok(())
     }
 
-    pub fn put(self, put: &Put, lessor: &Lessor) -> Result<(), AuthError> {
+    pub(crate) fn put(self, put: &Put, lessor: &Lessor) -> Result<(), AuthError> {
         self.key(Access::Write, &put.key)?;
         // A foreign key on a lease would keep the lease's owner from renewing it.
         self.lease(Access::Write, put.lease.unwrap_or(0), lessor)?;
         if put.prev_kv { self.key(Access::Read, &put.key) } else { Ok(()) }
     }
 
-    pub fn delete(self, delete: &DeleteRange) -> Result<(), AuthError> {
+    pub(crate) fn delete(self, delete: &DeleteRange) -> Result<(), AuthError> {
         self.range(Access::Write, &delete.keys)?;
         if delete.prev_kv { self.range(Access::Read, &delete.keys) } else { Ok(()) }
     }
 
     /// Checks the compares and both branches, at every depth.
-    pub fn txn(self, txn: &Txn, lessor: &Lessor) -> Result<(), AuthError> {
+    pub(crate) fn txn(self, txn: &Txn, lessor: &Lessor) -> Result<(), AuthError> {
         txn.compares.iter().try_for_each(|compare| self.range(Access::Read, &compare.keys))?;
         txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {
             Op::Range { query, .. } => self.range(Access::Read, &query.keys),

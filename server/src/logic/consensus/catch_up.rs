@@ -42,7 +42,7 @@ pub struct Gap {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GapEntries {
     /// The term of the entry at [`Gap::after`].
-    pub previous_term: u64,
+    pub(crate) previous_term: u64,
     /// At least one entry. The indexes are consecutive.
     pub entries: Vec<Entry>,
 }

@@ -73,7 +73,7 @@ pub enum ConfChangeError {
 
 /// Why [`Consensus::read_index`](super::Consensus::read_index) cannot ask for an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReadIndexError {
+pub(crate) enum ReadIndexError {
     /// Try again later.
     #[error("no leader")]
     NoLeader,
@@ -102,7 +102,7 @@ pub enum DecodeError {
 
 /// Why a message was refused. It has changed nothing, and the caller drops it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StepError {
+pub(crate) enum StepError {
     #[error("the message is for member {to:x}")]
     Misaddressed { to: u64 },
     #[error("the message names this member as its sender")]

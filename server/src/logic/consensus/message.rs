@@ -116,7 +116,7 @@ impl Message {
     }
 
     /// Drops the forwarded commands that `keep` refuses. Returns `None` if that leaves a proposal empty.
-    pub fn retain_forwarded(mut self, keep: impl Fn(&Bytes) -> bool) -> Option<Self> {
+    pub(crate) fn retain_forwarded(mut self, keep: impl Fn(&Bytes) -> bool) -> Option<Self> {
         if self.kind() != MessageKind::Propose {
             return Some(self);
         }

@@ -71,13 +71,19 @@ mod types;
 pub use bootstrap::bootstrap_entries;
 pub(crate) use call::CallState;
 pub use catch_up::{Gap, GapEntries};
-pub use error::{
-    ConfChangeError, ConsensusError, DecodeError, ProposeError, ReadIndexError, StepError,
-    TransferError,
-};
+#[cfg(test)]
+pub(crate) use error::ReadIndexError;
+pub(crate) use error::StepError;
+pub use error::{ConfChangeError, ConsensusError, DecodeError, ProposeError, TransferError};
 pub(crate) use message::WireMessage;
 pub use message::{Message, MessageKind};
-pub use node::{Consensus, Progress, Status};
-pub use ready::{ReadState, Ready, SoftState};
+pub use node::Consensus;
+pub(crate) use node::Progress;
+#[cfg(test)]
+pub(crate) use node::Status;
+#[cfg(test)]
+pub(crate) use ready::ReadState;
+pub use ready::Ready;
+pub(crate) use ready::SoftState;
 pub use recovery::{Config, Recovered};
 pub use types::{ConfState, Entry, EntryKind, HardState};

@@ -51,28 +51,28 @@ pub struct Consensus {
 
 /// The state of this member, for operators and metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Status {
-    pub soft_state: SoftState,
+pub(crate) struct Status {
+    pub(crate) soft_state: SoftState,
     /// The last index known to be committed.
-    pub commit_index: u64,
+    pub(crate) commit_index: u64,
     /// The last index that the caller reported as applied.
-    pub applied_index: u64,
+    pub(crate) applied_index: u64,
     /// The last index of the log.
-    pub last_index: u64,
+    pub(crate) last_index: u64,
     /// The last index that is on the disk of this member.
-    pub persisted_index: u64,
+    pub(crate) persisted_index: u64,
     /// The configuration at `applied_index`.
-    pub conf_state: ConfState,
+    pub(crate) conf_state: ConfState,
     /// On the leader: the progress of all members including itself, ascending by ID. Empty on other members.
-    pub progress: Vec<Progress>,
+    pub(crate) progress: Vec<Progress>,
 }
 
 /// How much of the log a member has, as far as the leader knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Progress {
-    pub id: u64,
+pub(crate) struct Progress {
+    pub(crate) id: u64,
     /// The last index that the member has confirmed to be on its disk.
-    pub matched_index: u64,
+    pub(crate) matched_index: u64,
 }
 
 impl Consensus {
@@ -113,7 +113,7 @@ impl Consensus {
     ///
     /// A member with entries that are not on its disk yet does not campaign. Its disk is too slow for a
     /// leader. And without other voters it would lead before its own log is durable.
-    pub fn tick(&mut self) {
+    pub(crate) fn tick(&mut self) {
         self.suspicion.tick();
         let raft = &self.node.raft;
         let would_campaign = raft.state != StateRole::Leader
@@ -197,7 +197,7 @@ impl Consensus {
     ///
     /// # Errors
     /// The change is in no log and never will be.
-    pub fn propose_conf_change(&mut self, data: Bytes) -> Result<(), ProposeError> {
+    pub(crate) fn propose_conf_change(&mut self, data: Bytes) -> Result<(), ProposeError> {
         conf_change::decode(&data)?;
         if self.is_leader() && self.node.raft.has_pending_conf() {
             return Err(ProposeError::ConfChangePending);
@@ -235,7 +235,7 @@ impl Consensus {
     ///
     /// # Errors
     /// The message was refused and has changed nothing.
-    pub fn step(&mut self, message: Message) -> Result<(), StepError> {
+    pub(crate) fn step(&mut self, message: Message) -> Result<(), StepError> {
         checks::range(message.as_raft(), &self.node)?;
         // A follower would forward these messages to the leader that it knows. Two followers could then
         // forward them to each other for ever.
@@ -282,7 +282,7 @@ impl Consensus {
     ///
     /// # Errors
     /// There will be no answer.
-    pub fn read_index(&mut self, context: &[u8]) -> Result<(), ReadIndexError> {
+    pub(crate) fn read_index(&mut self, context: &[u8]) -> Result<(), ReadIndexError> {
         if context.is_empty() {
             return Err(ReadIndexError::EmptyContext);
         }
@@ -490,37 +490,37 @@ impl Consensus {
 
     /// Removes the oldest entries from memory until the rest takes at most `bytes_max`. Removes only applied
     /// entries up to `upto`, which must be on disk.
-    pub fn trim(&mut self, upto: u64, bytes_max: usize) {
+    pub(crate) fn trim(&mut self, upto: u64, bytes_max: usize) {
         self.node.mut_store().trim(upto, bytes_max);
     }
 
     /// Returns the entries that a member in [`Ready::lagging`] needs next. Read the first of them from disk, and
     /// then call [`Consensus::fill_gap`]. Returns `None` if the member needs the whole state.
-    pub fn open_gap(&mut self, id: u64) -> Option<Gap> {
+    pub(crate) fn open_gap(&mut self, id: u64) -> Option<Gap> {
         self.catch_ups.open(&self.node.raft, id)
     }
 
     /// Sends the first entries of a gap, unless the member has stopped waiting for them. `read` is `None` if the disk
     /// lacks the entries. Returns whether the member needs the whole state instead.
     #[must_use]
-    pub fn fill_gap(&mut self, gap: Gap, read: Option<GapEntries>) -> bool {
+    pub(crate) fn fill_gap(&mut self, gap: Gap, read: Option<GapEntries>) -> bool {
         self.catch_ups.fill(&mut self.node.raft, gap, read)
     }
 
     /// Reports that a member in [`Ready::lagging`] was sent the whole state, or that sending it failed. Raft then
     /// asks the member for its last entry, and continues from there.
-    pub fn report_state_sent(&mut self, id: u64) {
+    pub(crate) fn report_state_sent(&mut self, id: u64) {
         self.node.report_snapshot(id, SnapshotStatus::Finish);
     }
 
     /// Returns whether the log in memory has this entry.
-    pub fn has_entry(&self, index: u64, term: u64) -> bool {
+    pub(crate) fn has_entry(&self, index: u64, term: u64) -> bool {
         let log = &self.node.raft.raft_log;
         (log.first_index()..=log.last_index()).contains(&index) && log.match_term(index, term)
     }
 
     /// Returns the last entry that `id` has on disk, as far as this leader knows.
-    pub fn matched_index(&self, id: u64) -> Option<u64> {
+    pub(crate) fn matched_index(&self, id: u64) -> Option<u64> {
         self.node.raft.prs().get(id).map(|progress| progress.matched)
     }
 
@@ -531,7 +531,7 @@ impl Consensus {
     }
 
     /// Returns the term and the vote, with the current commit index.
-    pub fn hard_state(&self) -> HardState {
+    pub(crate) fn hard_state(&self) -> HardState {
         from_raft_hard_state(&self.node.raft.hard_state())
     }
 
@@ -540,7 +540,7 @@ impl Consensus {
     ///
     /// # Errors
     /// The transfer has not begun.
-    pub fn transfer_leader(&mut self, id: u64) -> Result<(), TransferError> {
+    pub(crate) fn transfer_leader(&mut self, id: u64) -> Result<(), TransferError> {
         if !self.is_leader() {
             return Err(TransferError::NotLeader);
         }
@@ -554,18 +554,18 @@ impl Consensus {
 
     /// Reports that messages to this member were lost. A leader then sends again everything that the member
     /// has not confirmed.
-    pub fn report_unreachable(&mut self, id: u64) {
+    pub(crate) fn report_unreachable(&mut self, id: u64) {
         self.node.report_unreachable(id);
     }
 
     /// Returns whether there is a leader that accepts proposals now.
-    pub fn can_propose(&self) -> bool {
+    pub(crate) fn can_propose(&self) -> bool {
         let raft = &self.node.raft;
         raft.leader_id != INVALID_ID && raft.lead_transferee.is_none()
     }
 
     /// Returns whether this member leads and accepts a change of the configuration now.
-    pub fn can_change_members(&self) -> bool {
+    pub(crate) fn can_change_members(&self) -> bool {
         self.is_leader() && self.can_propose() && !self.node.raft.has_pending_conf()
     }
 
@@ -588,17 +588,17 @@ impl Consensus {
     }
 
     /// Returns whether this member leads, as far as it knows.
-    pub fn is_leader(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
-    pub fn soft_state(&self) -> SoftState {
+    pub(crate) fn soft_state(&self) -> SoftState {
         let raft = &self.node.raft;
         SoftState { term: raft.term, leader_id: raft.leader_id, is_leader: self.is_leader() }
     }
 
     /// Returns the last index known to be committed.
-    pub fn commit_index(&self) -> u64 {
+    pub(crate) fn commit_index(&self) -> u64 {
         self.node.raft.raft_log.committed
     }
 
@@ -608,12 +608,12 @@ impl Consensus {
     }
 
     /// Returns term and index of the last entry of the log.
-    pub fn last_entry(&self) -> (u64, u64) {
+    pub(crate) fn last_entry(&self) -> (u64, u64) {
         let log = &self.node.raft.raft_log;
         (log.last_term(), log.last_index())
     }
 
-    pub fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> Status {
         let raft = &self.node.raft;
         let mut progress = Vec::new();
         if self.is_leader() {

@@ -14,7 +14,7 @@ pub struct Ready {
     /// Members that need older entries than the log in memory has. For each of them, call
     /// [`Consensus::open_gap`](super::Consensus::open_gap), or send the whole state and then call
     /// [`Consensus::report_state_sent`](super::Consensus::report_state_sent). Until then they get no entries.
-    pub lagging: Vec<u64>,
+    pub(crate) lagging: Vec<u64>,
     /// Entries to append to the log on disk. They replace all entries from the first index on: a new leader
     /// may have other entries there.
     pub entries: Vec<Entry>,
@@ -28,31 +28,31 @@ pub struct Ready {
     pub sync: Option<u64>,
     /// Messages to send now. A message that confirms a write comes in a later `Ready`, after the caller has
     /// reported that write.
-    pub messages: Vec<Message>,
+    pub(crate) messages: Vec<Message>,
     /// Entries to apply in this order. Report them with [`Consensus::applied`](super::Consensus::applied).
     pub committed: Vec<Entry>,
     /// Answers to [`Consensus::read_index`](super::Consensus::read_index).
-    pub read_states: Vec<ReadState>,
+    pub(crate) read_states: Vec<ReadState>,
     /// The leader and the term, if one of them has changed.
-    pub soft_state: Option<SoftState>,
+    pub(crate) soft_state: Option<SoftState>,
 }
 
 /// The answer to [`Consensus::read_index`](super::Consensus::read_index). The member may serve the read once
 /// it has applied `index`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReadState {
+pub(crate) struct ReadState {
     /// The context of the request.
-    pub context: Bytes,
+    pub(crate) context: Bytes,
     /// The last committed index when the leader got the request.
-    pub index: u64,
+    pub(crate) index: u64,
 }
 
 /// The term and its leader, as far as this member knows. Not stored on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SoftState {
-    pub term: u64,
+pub(crate) struct SoftState {
+    pub(crate) term: u64,
     /// 0 if the leader is unknown.
-    pub leader_id: u64,
+    pub(crate) leader_id: u64,
     /// This member leads.
-    pub is_leader: bool,
+    pub(crate) is_leader: bool,
 }

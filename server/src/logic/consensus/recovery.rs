@@ -24,17 +24,17 @@ pub struct Config {
     pub id: u64,
     /// A follower starts an election if it gets no message from a leader for this long, or for up to twice as
     /// long.
-    pub election_ticks: usize,
+    pub(crate) election_ticks: usize,
     /// The time between two heartbeats of a leader.
-    pub heartbeat_ticks: usize,
+    pub(crate) heartbeat_ticks: usize,
     /// Ask the other members before an election. Then a member that was disconnected does not depose the
     /// leader when it comes back.
-    pub pre_vote: bool,
+    pub(crate) pre_vote: bool,
     /// The seed of the random election timeouts, together with `id`.
     pub seed: u64,
     /// The most bytes of proposals that are not committed yet. These entries must stay in memory. A single
     /// entry may be larger.
-    pub uncommitted_bytes_max: u64,
+    pub(crate) uncommitted_bytes_max: u64,
 }
 
 impl Config {

@@ -26,19 +26,19 @@ const CHECKS_MAX: usize = 4000;
 
 /// Intervals and limits of the leader's work.
 #[derive(Clone, Copy, Debug)]
-pub struct Timing {
+pub(crate) struct Timing {
     /// How often the remaining time of a lease is checkpointed; `None` for never.
-    pub checkpoint_ms: Option<u64>,
+    pub(crate) checkpoint_ms: Option<u64>,
     /// After this, a revocation that has not been applied is proposed again.
-    pub retry_ms: u64,
+    pub(crate) retry_ms: u64,
     /// The most revocations under way.
-    pub revoking_max: usize,
-    pub bounds: Bounds,
+    pub(crate) revoking_max: usize,
+    pub(crate) bounds: Bounds,
 }
 
 /// The result of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Renewal {
+pub(crate) enum Renewal {
     NotFound,
     /// The lease has its full time to live again.
     Renewed,
@@ -54,7 +54,7 @@ pub enum Renewal {
 
 /// The state of a lease after a checkpoint of 0 was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cleared {
+pub(crate) enum Cleared {
     /// The record grants the full time to live, so renewals can be answered.
     Done,
     /// Another checkpoint of 0 is under way, and possibly an older checkpoint before it.
@@ -65,7 +65,7 @@ pub enum Cleared {
 
 /// Holds the deadlines of all leases while this member leads, and none otherwise.
 #[derive(Debug)]
-pub struct Deadlines {
+pub(crate) struct Deadlines {
     timing: Timing,
     /// The sum of all ticks.
     now_ms: u64,
@@ -110,7 +110,7 @@ impl Deadline {
 }
 
 impl Deadlines {
-    pub fn new(timing: Timing) -> Self {
+    pub(crate) fn new(timing: Timing) -> Self {
         Self {
             timing,
             now_ms: 0,
@@ -125,7 +125,7 @@ impl Deadlines {
 
     /// Advances the clock. Leases that were granted or renewed since the last tick count from now on: their
     /// exact time is unknown, and no lease may expire early.
-    pub fn tick(&mut self, elapsed_ms: u64) {
+    pub(crate) fn tick(&mut self, elapsed_ms: u64) {
         self.now_ms = self.now_ms.saturating_add(elapsed_ms);
         for id in std::mem::take(&mut self.fresh) {
             if let Some(deadline) = self.deadlines.get_mut(&id).filter(|lease| lease.is_fresh) {
@@ -138,7 +138,7 @@ impl Deadlines {
     /// Starts leading. Each lease gets the remaining time of its record, plus `extend_ms`.
     ///
     /// `leases` are ascending by ID, so that the collections are built from sorted lists.
-    pub fn promote(&mut self, leases: impl Iterator<Item = Lease>, extend_ms: u64) {
+    pub(crate) fn promote(&mut self, leases: impl Iterator<Item = Lease>, extend_ms: u64) {
         self.demote();
         let (now_ms, interval_ms) = (self.now_ms, self.timing.checkpoint_ms);
         let deadline = |lease: Lease| {
@@ -165,12 +165,12 @@ impl Deadlines {
     }
 
     /// Stops leading. This member decides about no lease any more.
-    pub fn demote(&mut self) {
+    pub(crate) fn demote(&mut self) {
         *self = Self { now_ms: self.now_ms, ..Self::new(self.timing) };
     }
 
     /// Adds a lease that was granted.
-    pub fn granted(&mut self, lease: Lease) {
+    pub(crate) fn granted(&mut self, lease: Lease) {
         self.revoked(lease.id);
         let ttl_ms = to_ms(lease.ttl_s);
         let expires_ms = self.now_ms.saturating_add(ttl_ms);
@@ -182,7 +182,7 @@ impl Deadlines {
     }
 
     /// Removes a lease that was revoked. Returns whether it had expired here.
-    pub fn revoked(&mut self, id: i64) -> bool {
+    pub(crate) fn revoked(&mut self, id: i64) -> bool {
         let Some(deadline) = self.deadlines.remove(&id) else { return false };
         if let Some(due_ms) = deadline.next_checkpoint_ms {
             self.checkpoints.remove(&(due_ms, id));
@@ -196,7 +196,7 @@ impl Deadlines {
     }
 
     /// Gives a lease its full time to live again, unless it has expired.
-    pub fn renew(&mut self, id: i64) -> Renewal {
+    pub(crate) fn renew(&mut self, id: i64) -> Renewal {
         let Some(deadline) = self.deadlines.get_mut(&id) else { return Renewal::NotFound };
         if deadline.is_revoking || (deadline.expires_ms <= self.now_ms && !deadline.is_fresh) {
             return Renewal::Expired;
@@ -207,19 +207,19 @@ impl Deadlines {
     }
 
     /// Notes that the next batch of proposals clears the checkpoint of a lease, before any other checkpoint.
-    pub fn clear_requested(&mut self, id: i64) {
+    pub(crate) fn clear_requested(&mut self, id: i64) {
         if let Some(deadline) = self.deadlines.get_mut(&id) {
             deadline.clears_under_way += 1;
         }
     }
 
     /// Returns whether a requested checkpoint of 0 has not been applied yet.
-    pub fn is_clearing(&self, id: i64) -> bool {
+    pub(crate) fn is_clearing(&self, id: i64) -> bool {
         self.deadlines.get(&id).is_some_and(|deadline| deadline.clears_under_way > 0)
     }
 
     /// Notes that a checkpoint of 0 was applied.
-    pub fn clear_applied(&mut self, id: i64) -> Cleared {
+    pub(crate) fn clear_applied(&mut self, id: i64) -> Cleared {
         let Some(deadline) = self.deadlines.get_mut(&id) else { return Cleared::Expired };
         deadline.has_checkpoint = false;
         let is_own = deadline.clears_under_way > 0;
@@ -239,7 +239,7 @@ impl Deadlines {
     }
 
     /// Notes that a checkpoint was applied, by whichever leader.
-    pub fn checkpoint_applied(&mut self, id: i64, remaining_s: i64) {
+    pub(crate) fn checkpoint_applied(&mut self, id: i64, remaining_s: i64) {
         if let Some(deadline) = self.deadlines.get_mut(&id) {
             deadline.has_checkpoint = true;
             deadline.proposed_checkpoint_s.take_if(|proposed_s| *proposed_s == remaining_s);
@@ -247,7 +247,7 @@ impl Deadlines {
     }
 
     /// Returns whether [`Deadlines::take_expired`] has leases to check.
-    pub fn has_expired(&self) -> bool {
+    pub(crate) fn has_expired(&self) -> bool {
         let is_due =
             |next: Option<&(u64, i64)>| next.is_some_and(|(due_ms, _)| *due_ms <= self.now_ms);
         let can_revoke = self.revoking < self.timing.revoking_max;
@@ -257,7 +257,7 @@ impl Deadlines {
     /// Takes leases to revoke: newly expired ones, and those whose revocation has not been applied in time.
     ///
     /// Checks some thousand leases. If [`Deadlines::has_expired`] is still true then, call it again.
-    pub fn take_expired(&mut self) -> Vec<i64> {
+    pub(crate) fn take_expired(&mut self) -> Vec<i64> {
         let mut expired = Vec::new();
         let retry_ms = self.now_ms.saturating_add(self.timing.retry_ms);
         for _ in 0..self.timing.bounds.step(CHECKS_MAX) {
@@ -294,7 +294,7 @@ impl Deadlines {
 
     /// Takes leases whose checkpoint is due, each with its remaining time in seconds. Checks at most
     /// `checks_max`.
-    pub fn take_checkpoints(&mut self, checks_max: usize) -> Vec<(i64, i64)> {
+    pub(crate) fn take_checkpoints(&mut self, checks_max: usize) -> Vec<(i64, i64)> {
         let mut due = Vec::new();
         let Some(interval_ms) = self.timing.checkpoint_ms else { return due };
         for _ in 0..checks_max {
@@ -327,7 +327,7 @@ impl Deadlines {
     }
 
     /// Returns the remaining time of a lease.
-    pub fn remaining_ms(&self, id: i64) -> Option<u64> {
+    pub(crate) fn remaining_ms(&self, id: i64) -> Option<u64> {
         let deadline = self.deadlines.get(&id)?;
         Some(deadline.expires_ms.saturating_sub(self.now_ms))
     }

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use crate::logic::mvcc::{Digest, Mutation};
 
 /// The longest time to live in seconds; etcd's `MaxLeaseTTL`.
-pub const TTL_S_MAX: i64 = 9_000_000_000;
+pub(crate) const TTL_S_MAX: i64 = 9_000_000_000;
 
 /// The size of a lease for the quota.
-pub const LEASE_BYTES: u64 = 64;
+pub(crate) const LEASE_BYTES: u64 = 64;
 
 /// The record of one lease, without its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub enum LeaseError {
 
 /// A change by an entry, for the leader's [`Deadlines`](super::Deadlines).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseChange {
+pub(crate) enum LeaseChange {
     Granted(Lease),
     /// Holds the ID of the lease.
     Revoked(i64),
@@ -66,13 +66,13 @@ pub enum LeaseChange {
 /// Counts since the start, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseCounts {
-    pub granted: u64,
+    pub(crate) granted: u64,
     /// Includes expired leases.
-    pub revoked: u64,
+    pub(crate) revoked: u64,
     /// Successful renewals on this member.
     pub renewed: u64,
     /// Revoked leases whose deadline passed on this member.
-    pub expired: u64,
+    pub(crate) expired: u64,
 }
 
 /// Holds every lease with its keys.
@@ -109,7 +109,7 @@ impl Lessor {
     ///
     /// # Errors
     /// `NotFound` for the ID 0, `TtlTooLarge` above [`TTL_S_MAX`], or `Exists`.
-    pub fn grant(&mut self, grant: Grant, ttl_s: i64) -> Result<Lease, LeaseError> {
+    pub(crate) fn grant(&mut self, grant: Grant, ttl_s: i64) -> Result<Lease, LeaseError> {
         let Grant { id, request } = grant;
         if id == 0 {
             return Err(LeaseError::NotFound);
@@ -142,14 +142,14 @@ impl Lessor {
     }
 
     /// Returns whether the lease of this grant still exists.
-    pub fn is_current(&self, grant: Grant) -> bool {
+    pub(crate) fn is_current(&self, grant: Grant) -> bool {
         self.records.get(&grant.id).is_some_and(|record| record.granted_by == grant.request)
     }
 
     /// Records the remaining time of a lease; 0 stands for its full time to live.
     ///
     /// Does nothing if the lease has ended, even if its ID was granted anew.
-    pub fn checkpoint(&mut self, grant: Grant, remaining_ttl_s: i64) {
+    pub(crate) fn checkpoint(&mut self, grant: Grant, remaining_ttl_s: i64) {
         let Grant { id, request } = grant;
         let meant = |record: &&mut Record| record.granted_by == request;
         let Some(record) = self.records.get_mut(&id).filter(meant) else { return };
@@ -159,7 +159,7 @@ impl Lessor {
     }
 
     /// Moves a key from the lease `old` to the lease `new`; 0 stands for no lease.
-    pub fn reattach(&mut self, key: Bytes, old: i64, new: i64) {
+    pub(crate) fn reattach(&mut self, key: Bytes, old: i64, new: i64) {
         if let Some(record) = self.records.get_mut(&old) {
             let was_attached = record.keys.remove(&key);
             self.digest.add(Mutation::Detachment, &[old, was_attached.into()], &key);
@@ -168,7 +168,7 @@ impl Lessor {
     }
 
     /// Attaches a key to a lease, if the lease exists.
-    pub fn attach(&mut self, key: Bytes, lease: i64) {
+    pub(crate) fn attach(&mut self, key: Bytes, lease: i64) {
         if let Some(record) = self.records.get_mut(&lease) {
             self.digest.add(Mutation::Attachment, &[lease], &key);
             record.keys.insert(key);
@@ -176,7 +176,7 @@ impl Lessor {
     }
 
     /// Adds a lease from the state store, without its keys.
-    pub fn restore(&mut self, lease: Lease) {
+    pub(crate) fn restore(&mut self, lease: Lease) {
         let Lease { id, ttl_s, remaining_ttl_s, granted_by } = lease;
         let record = Record { ttl_s, remaining_ttl_s, granted_by, keys: BTreeSet::new() };
         self.digest.add(Mutation::Grant, &[id, record.ttl_s], &[]);
@@ -201,7 +201,7 @@ impl Lessor {
     }
 
     /// Returns the first key of a lease that is not below `from`.
-    pub fn first_key_from(&self, id: i64, from: &[u8]) -> Option<&Bytes> {
+    pub(crate) fn first_key_from(&self, id: i64, from: &[u8]) -> Option<&Bytes> {
         self.records
             .get(&id)?
             .keys
@@ -215,7 +215,7 @@ impl Lessor {
     }
 
     /// Returns the leases with IDs above `after`, ascending; without `after`, all leases.
-    pub fn leases_after(&self, after: Option<i64>) -> impl Iterator<Item = Lease> {
+    pub(crate) fn leases_after(&self, after: Option<i64>) -> impl Iterator<Item = Lease> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         self.records.range((from, Bound::Unbounded)).map(|(&id, record)| record.lease(id))
     }
@@ -229,22 +229,22 @@ impl Lessor {
     }
 
     /// Returns the size of all leases for the quota.
-    pub fn size_bytes(&self) -> u64 {
+    pub(crate) fn size_bytes(&self) -> u64 {
         self.records.len() as u64 * LEASE_BYTES
     }
 
     /// Returns the counts that every member has: granted and revoked leases.
-    pub fn counts(&self) -> LeaseCounts {
+    pub(crate) fn counts(&self) -> LeaseCounts {
         LeaseCounts { granted: self.granted, revoked: self.revoked, ..LeaseCounts::default() }
     }
 
     /// Returns how many leases [`Lessor::take_dirty`] would return.
-    pub fn dirty_count(&self) -> usize {
+    pub(crate) fn dirty_count(&self) -> usize {
         self.dirty.len()
     }
 
     /// Takes the IDs of leases that changed since the last call, each with its record unless it was revoked.
-    pub fn take_dirty(&mut self) -> impl Iterator<Item = (i64, Option<Lease>)> {
+    pub(crate) fn take_dirty(&mut self) -> impl Iterator<Item = (i64, Option<Lease>)> {
         std::mem::take(&mut self.dirty).into_iter().map(|id| (id, self.get(id)))
     }
 
@@ -254,7 +254,7 @@ impl Lessor {
     }
 
     /// Takes the changes since the last call, in the order of their entries.
-    pub fn take_changes(&mut self) -> Vec<LeaseChange> {
+    pub(crate) fn take_changes(&mut self) -> Vec<LeaseChange> {
         std::mem::take(&mut self.changes)
     }
 }

@@ -27,7 +27,8 @@ mod lessor;
 #[cfg(test)]
 mod tests;
 
-pub use deadlines::{Cleared, Deadlines, Renewal, Timing};
-pub use lessor::{
-    Grant, LEASE_BYTES, Lease, LeaseChange, LeaseCounts, LeaseError, Lessor, TTL_S_MAX,
-};
+pub(crate) use deadlines::{Cleared, Deadlines, Renewal, Timing};
+#[cfg(test)]
+pub(crate) use lessor::TTL_S_MAX;
+pub use lessor::{Grant, Lease, LeaseCounts, LeaseError, Lessor};
+pub(crate) use lessor::{LEASE_BYTES, LeaseChange};

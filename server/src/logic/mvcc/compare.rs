@@ -129,7 +129,7 @@ impl Evaluation {
 }
 
 /// A compare of a read-only transaction, evaluated in steps.
-pub struct CompareRead {
+pub(crate) struct CompareRead {
     view: Arc<View>,
     pin: Arc<Pin>,
     compare: Compare,
@@ -139,14 +139,19 @@ pub struct CompareRead {
 
 impl View {
     /// Starts to evaluate `compare` as of `at` (inclusive). `pin` must pin `at.main` or an earlier revision.
-    pub fn compare(self: &Arc<Self>, compare: Compare, at: Revision, pin: Arc<Pin>) -> CompareRead {
+    pub(crate) fn compare(
+        self: &Arc<Self>,
+        compare: Compare,
+        at: Revision,
+        pin: Arc<Pin>,
+    ) -> CompareRead {
         CompareRead { view: self.clone(), pin, compare, at, evaluation: Evaluation::default() }
     }
 }
 
 impl CompareRead {
     /// Returns whether steps read rows, and not only the index.
-    pub fn reads_rows(&self) -> bool {
+    pub(crate) fn reads_rows(&self) -> bool {
         matches!(self.compare.target, CompareTarget::Value(_))
     }
 
@@ -154,7 +159,7 @@ impl CompareRead {
     ///
     /// # Errors
     /// As [`View::stored`].
-    pub fn step(&mut self, rows: &dyn Rows) -> Result<Option<bool>, ReadError> {
+    pub(crate) fn step(&mut self, rows: &dyn Rows) -> Result<Option<bool>, ReadError> {
         let Self { view, pin, compare, at, evaluation } = self;
         let key_space = view.read_pinned(pin)?;
         evaluation.examine(compare, &key_space, *at)?;

@@ -47,14 +47,14 @@ const CHUNK_ROWS: usize = if cfg!(test) { 3 } else { 2000 };
 const CHUNK_BYTES: usize = if cfg!(test) { 60 } else { 1 << 20 };
 
 /// Keeps compactions from beginning, until it is dropped or expires.
-pub struct CompactionHold {
+pub(crate) struct CompactionHold {
     view: Arc<View>,
     /// Pins the compaction that has begun. That one goes on; a later one waits for the pin.
     pin: Pin,
 }
 
 /// The contents of an index file, read in chunks.
-pub struct IndexFileRead {
+pub(crate) struct IndexFileRead {
     hold: CompactionHold,
     /// The file has the rows above this revision. 0 for a whole file.
     base_revision: i64,
@@ -64,7 +64,7 @@ pub struct IndexFileRead {
 
 impl View {
     /// Keeps further compactions from beginning.
-    pub fn hold_compactions(self: &Arc<Self>) -> CompactionHold {
+    pub(crate) fn hold_compactions(self: &Arc<Self>) -> CompactionHold {
         // The lock keeps a compaction from beginning before the pin is registered.
         let key_space = self.read();
         let pin = Pin::new(self.clone(), key_space.indexed_compaction());
@@ -74,12 +74,12 @@ impl View {
 
 impl CompactionHold {
     /// Returns whether the hold has not expired.
-    pub fn is_valid(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         self.pin.is_valid()
     }
 
     /// Returns whether the compaction that had begun is finished: the index has every row of the state store.
-    pub fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         self.view.finished_compaction() >= self.pin.revision()
     }
 
@@ -87,7 +87,7 @@ impl CompactionHold {
     ///
     /// # Panics
     /// If the hold is not settled, because rows would be missing from the file.
-    pub fn read_index(mut self, revision: i64) -> IndexFileRead {
+    pub(crate) fn read_index(mut self, revision: i64) -> IndexFileRead {
         assert!(self.is_settled(), "an index file is written between two compactions");
         let ms_max = 10 * 60_000 + self.view.sizes().total_bytes.div_ceil(1 << 30) * 60_000;
         self.pin.extend(ms_max);
@@ -106,12 +106,12 @@ impl IndexFileRead {
     }
 
     /// Returns the revision of the index file.
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.revision
     }
 
     /// Returns the last compaction whose rows the index file lacks, or -1.
-    pub fn compact_revision(&self) -> i64 {
+    pub(crate) fn compact_revision(&self) -> i64 {
         self.hold.pin.revision()
     }
 
@@ -119,7 +119,7 @@ impl IndexFileRead {
     ///
     /// # Errors
     /// `Compacted` if the hold expired. The caller begins again with a new hold.
-    pub fn step(&mut self, out: &mut Vec<u8>) -> Result<bool, ReadError> {
+    pub(crate) fn step(&mut self, out: &mut Vec<u8>) -> Result<bool, ReadError> {
         self.hold.pin.renew();
         let key_space = self.hold.view.read_pinned(&self.hold.pin)?;
         let bounds = ChunkBounds {
@@ -135,23 +135,23 @@ impl IndexFileRead {
 
 /// Builds the key space at a start: from the chunks of an index file, if there is one, and then from the rows
 /// after it.
-pub struct Restorer {
+pub(crate) struct Restorer {
     limits: Limits,
     index: Index,
 }
 
 /// The revisions that the state store had stored with its rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoredRevisions {
+pub(crate) struct StoredRevisions {
     /// The current revision.
-    pub revision: i64,
+    pub(crate) revision: i64,
     /// The last scheduled compaction, or -1. Reads below it are refused.
-    pub compact_scheduled: i64,
+    pub(crate) compact_scheduled: i64,
     /// The last compaction that had begun, or -1. The state store may lack rows of it.
-    pub compact_begun: i64,
+    pub(crate) compact_begun: i64,
     /// The last finished compaction, or -1. If the index still has rows of that compaction, an earlier one.
     /// The key space repeats every compaction from there to `compact_scheduled`.
-    pub compact_finished: i64,
+    pub(crate) compact_finished: i64,
 }
 
 /// A row that cannot be restored. The start must stop.
@@ -177,13 +177,13 @@ impl IndexedRow {
 }
 
 impl KeySpace {
-    pub fn restore(limits: Limits) -> Restorer {
+    pub(crate) fn restore(limits: Limits) -> Restorer {
         Restorer { limits, index: Index::new() }
     }
 }
 
 impl Restorer {
-    pub fn bounds(&self) -> Bounds {
+    pub(crate) fn bounds(&self) -> Bounds {
         self.limits.bounds
     }
 
@@ -191,7 +191,7 @@ impl Restorer {
     ///
     /// # Errors
     /// [`IndexChunkError`]: the index file is unusable. The caller starts again without it.
-    pub fn index_chunk(&mut self, chunk: &[u8]) -> Result<(), IndexChunkError> {
+    pub(crate) fn index_chunk(&mut self, chunk: &[u8]) -> Result<(), IndexChunkError> {
         self.index.decode_chunk(chunk)
     }
 
@@ -215,7 +215,7 @@ impl Restorer {
     ///
     /// # Errors
     /// [`DamagedRow`]: the start must stop.
-    pub fn row(&mut self, row: &Row) -> Result<(), DamagedRow> {
+    pub(crate) fn row(&mut self, row: &Row) -> Result<(), DamagedRow> {
         self.add(&IndexedRow::of(row)?)
     }
 
@@ -263,7 +263,7 @@ impl Restorer {
     }
 
     /// Returns the key space, with an empty recent window.
-    pub fn finish(mut self, stored: StoredRevisions) -> KeySpace {
+    pub(crate) fn finish(mut self, stored: StoredRevisions) -> KeySpace {
         self.index.last_rows.forget_before(stored.compact_scheduled);
         let compaction = Compaction::restored(
             stored.compact_scheduled,

@@ -65,32 +65,32 @@ pub struct Sizes {
 
 /// Counts the work on a key space since the start, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub(crate) struct Counts {
     /// Puts, also those within transactions.
-    pub puts: u64,
+    pub(crate) puts: u64,
     /// Range deletions, also those within transactions.
-    pub deletes: u64,
+    pub(crate) deletes: u64,
     /// Ranges that applying read: ranges and compares of transactions, and the previous versions that puts
     /// and deletions needed.
-    pub ranges: u64,
+    pub(crate) ranges: u64,
     /// Changes with more than one operation, and decisions of more than one compare. etcd counts the same.
-    pub txns: u64,
+    pub(crate) txns: u64,
     /// Bytes of the keys and values of puts.
-    pub put_bytes: u64,
+    pub(crate) put_bytes: u64,
     /// Values that applying read from the state store.
-    pub value_reads: u64,
+    pub(crate) value_reads: u64,
     /// Rows that compactions removed from the index.
-    pub compacted_rows: u64,
+    pub(crate) compacted_rows: u64,
 }
 
 /// A key whose newest version has another lease than the version before.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeaseChange {
-    pub key: Bytes,
+pub(crate) struct LeaseChange {
+    pub(crate) key: Bytes,
     /// The lease of the version before, 0 for none.
-    pub old: i64,
+    pub(crate) old: i64,
     /// The lease now, 0 for none or for a deleted key.
-    pub new: i64,
+    pub(crate) new: i64,
 }
 
 /// The changes of leases by one write.
@@ -157,7 +157,7 @@ impl KeySpace {
         }
     }
 
-    pub fn bounds(&self) -> Bounds {
+    pub(crate) fn bounds(&self) -> Bounds {
         self.bounds
     }
 
@@ -215,11 +215,11 @@ impl KeySpace {
     }
 
     /// Returns the number of live keys.
-    pub fn key_count(&self) -> u64 {
+    pub(crate) fn key_count(&self) -> u64 {
         self.index.live()
     }
 
-    pub fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> Counts {
         Counts { compacted_rows: self.compaction.removed_rows(), ..self.counts }
     }
 
@@ -247,7 +247,7 @@ impl KeySpace {
     ///
     /// # Errors
     /// `Compacted` or `FutureRevision`.
-    pub fn check_readable(&self, revision: i64) -> Result<i64, MvccError> {
+    pub(crate) fn check_readable(&self, revision: i64) -> Result<i64, MvccError> {
         match revision {
             ..=0 => Ok(self.current),
             _ if revision > self.current => Err(MvccError::FutureRevision),
@@ -318,7 +318,7 @@ impl KeySpace {
     ///
     /// # Errors
     /// `Compacted` at or below the present compact revision, `FutureRevision` above the current revision.
-    pub fn compact(&mut self, revision: i64) -> Result<(), MvccError> {
+    pub(crate) fn compact(&mut self, revision: i64) -> Result<(), MvccError> {
         if revision <= self.compact_revision() {
             return Err(MvccError::Compacted);
         }
@@ -330,14 +330,18 @@ impl KeySpace {
     }
 
     /// Returns whether [`KeySpace::compact_step`] has something to do.
-    pub fn compaction_runnable(&self, oldest_pin: Option<i64>) -> bool {
+    pub(crate) fn compaction_runnable(&self, oldest_pin: Option<i64>) -> bool {
         self.compaction.is_runnable(oldest_pin)
     }
 
     /// Removes compacted rows from the index: examines at most `steps_max` keys, and removes at most as many
     /// rows. Does nothing while a read has a pin below the compaction. Returns the compaction if this step
     /// was its last in the index.
-    pub fn compact_step(&mut self, steps_max: usize, oldest_pin: Option<i64>) -> Option<i64> {
+    pub(crate) fn compact_step(
+        &mut self,
+        steps_max: usize,
+        oldest_pin: Option<i64>,
+    ) -> Option<i64> {
         self.compaction.step(&mut self.index, steps_max, oldest_pin)
     }
 
@@ -352,13 +356,13 @@ impl KeySpace {
     }
 
     /// Returns whether compacted rows wait for a flush that deletes them.
-    pub fn has_deletions(&self) -> bool {
+    pub(crate) fn has_deletions(&self) -> bool {
         self.compaction.has_deletions()
     }
 
     /// Returns whether the state store should learn something about compactions, even without new rows: rows
     /// to delete, or that a compaction is finished.
-    pub fn wants_flush(&self) -> bool {
+    pub(crate) fn wants_flush(&self) -> bool {
         self.compaction.wants_flush()
     }
 }
@@ -366,7 +370,7 @@ impl KeySpace {
 /// Flushes and eviction.
 impl KeySpace {
     /// Returns the bytes of rows that no flush has taken yet.
-    pub fn unflushed_bytes(&self) -> u64 {
+    pub(crate) fn unflushed_bytes(&self) -> u64 {
         self.window.untaken_bytes()
     }
 
@@ -412,7 +416,7 @@ impl KeySpace {
     }
 
     /// Returns whether [`KeySpace::evict`] has something to do.
-    pub fn is_evictable(&self) -> bool {
+    pub(crate) fn is_evictable(&self) -> bool {
         self.window.is_evictable()
     }
 

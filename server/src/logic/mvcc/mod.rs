@@ -71,21 +71,22 @@ mod tombstones;
 mod window;
 mod write;
 
-pub use compare::CompareRead;
+pub(crate) use compare::CompareRead;
 pub(crate) use digest::{Digest, Mutation};
 pub(crate) use history_cut::{Cut, CutGoal, CutStep, HistoryCut};
-pub use index::IndexChunkError;
 pub(crate) use index::{Footprint, KeyRows, RowSize};
-pub(crate) use index_file::IndexedRow;
-pub use index_file::{CompactionHold, DamagedRow, IndexFileRead, Restorer, StoredRevisions};
-pub use key_space::{Bounds, Counts, KeySpace, LeaseChange, Limits, Sizes, Unflushed};
-pub(crate) use request::prefix_range;
+pub use index_file::DamagedRow;
+pub(crate) use index_file::{CompactionHold, IndexFileRead, IndexedRow, Restorer, StoredRevisions};
+pub use key_space::{Bounds, KeySpace, Limits, Sizes, Unflushed};
+pub(crate) use key_space::{Counts, LeaseChange};
 pub use request::{
-    Applied, Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, MvccError, Op, Outcome,
-    Put, RangeEnd, RangeQuery, RevisionBounds, Sort, SortTarget, Txn,
+    Applied, DeleteRange, KeyRange, MvccError, Op, Outcome, Put, RangeEnd, RangeQuery, Txn,
 };
-pub(crate) use rows::stable_hash;
-pub use rows::{CachedRows, Revision, Row, RowKey, Rows, RowsError, ScanBounds};
-pub use stored::key_of_row;
+pub(crate) use request::{
+    Compare, CompareResult, CompareTarget, RevisionBounds, Sort, SortTarget, prefix_range,
+};
+pub(crate) use rows::{CachedRows, stable_hash};
+pub use rows::{Revision, Row, RowKey, Rows, RowsError, ScanBounds};
+pub(crate) use stored::key_of_row;
 pub(crate) use tally::{PrefixSums, PutSize, Tally, keys_under};
 pub use window::Evicted;

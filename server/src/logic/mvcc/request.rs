@@ -33,7 +33,7 @@ impl KeyRange {
         Self { start: key, end }
     }
 
-    pub fn single(key: Bytes) -> Self {
+    pub(crate) fn single(key: Bytes) -> Self {
         Self { start: key, end: RangeEnd::Single }
     }
 
@@ -69,27 +69,27 @@ pub struct RangeQuery {
     /// The limit on returned keys, applied after `bounds` and `sort`. 0 or less means no limit.
     pub limit: i64,
     /// `None` means by key, ascending.
-    pub sort: Option<Sort>,
+    pub(crate) sort: Option<Sort>,
     /// The reply has no values.
     pub keys_only: bool,
     /// The reply has the number of keys only.
     pub count_only: bool,
-    pub bounds: RevisionBounds,
+    pub(crate) bounds: RevisionBounds,
 }
 
 /// The order of a range's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sort {
-    pub target: SortTarget,
-    pub descending: bool,
+pub(crate) struct Sort {
+    pub(crate) target: SortTarget,
+    pub(crate) descending: bool,
     /// The request names a target but no order. etcd then takes the first `limit + 1` keys in key order
     /// before it sorts, unless the request has revision bounds.
-    pub limit_first: bool,
+    pub(crate) limit_first: bool,
 }
 
 /// The field by which a range is sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SortTarget {
+pub(crate) enum SortTarget {
     Key,
     Version,
     Create,
@@ -99,19 +99,19 @@ pub enum SortTarget {
 
 /// Inclusive bounds on the revisions of returned keys. 0 means no bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RevisionBounds {
-    pub min_mod: i64,
-    pub max_mod: i64,
-    pub min_create: i64,
-    pub max_create: i64,
+pub(crate) struct RevisionBounds {
+    pub(crate) min_mod: i64,
+    pub(crate) max_mod: i64,
+    pub(crate) min_create: i64,
+    pub(crate) max_create: i64,
 }
 
 impl RevisionBounds {
-    pub fn is_set(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         *self != Self::default()
     }
 
-    pub fn admits(&self, mod_revision: i64, create_revision: i64) -> bool {
+    pub(crate) fn admits(&self, mod_revision: i64, create_revision: i64) -> bool {
         (self.min_mod == 0 || mod_revision >= self.min_mod)
             && (self.max_mod == 0 || mod_revision <= self.max_mod)
             && (self.min_create == 0 || create_revision >= self.min_create)
@@ -143,7 +143,7 @@ pub struct DeleteRange {
 /// Evaluates compares, then executes one of two lists of operations as one change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Txn {
-    pub compares: Vec<Compare>,
+    pub(crate) compares: Vec<Compare>,
     /// Executed if all compares hold.
     pub success: Vec<Op>,
     /// Executed if a compare does not hold.
@@ -177,16 +177,16 @@ pub enum Op {
 
 /// A condition on the state before the transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Compare {
+pub(crate) struct Compare {
     /// The condition must hold for every key in this range. A range without keys counts as one missing key.
-    pub keys: KeyRange,
-    pub result: CompareResult,
-    pub target: CompareTarget,
+    pub(crate) keys: KeyRange,
+    pub(crate) result: CompareResult,
+    pub(crate) target: CompareTarget,
 }
 
 /// The relation that must hold between a field of the key (left) and the given operand (right).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CompareResult {
+pub(crate) enum CompareResult {
     Equal,
     Greater,
     Less,
@@ -197,7 +197,7 @@ pub enum CompareResult {
 
 /// The field that a [`Compare`] examines, with the given operand.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CompareTarget {
+pub(crate) enum CompareTarget {
     Version(i64),
     Create(i64),
     Mod(i64),

@@ -33,7 +33,7 @@ impl Revision {
     }
 
     /// Returns the last revision that `main` can have: the upper bound for reads at `main`.
-    pub const fn end_of(main: i64) -> Self {
+    pub(crate) const fn end_of(main: i64) -> Self {
         Self { main, sub: i64::MAX }
     }
 
@@ -64,11 +64,11 @@ pub struct RowKey {
 
 impl RowKey {
     /// The length of a tombstone's key, in bytes.
-    pub const LEN_MAX: usize = 18;
+    pub(crate) const LEN_MAX: usize = 18;
     /// The length of a put's key, in bytes.
-    pub const LEN_PUT: usize = 17;
+    pub(crate) const LEN_PUT: usize = 17;
 
-    pub fn new(revision: Revision, tombstone: bool) -> Self {
+    pub(crate) fn new(revision: Revision, tombstone: bool) -> Self {
         let mut bytes = [0; Self::LEN_MAX];
         bytes[..8].copy_from_slice(&revision.main.to_be_bytes());
         bytes[8] = b'_';
@@ -98,7 +98,7 @@ impl RowKey {
 
     /// Decodes a key. Returns `None` for bytes that no member writes: `main` and `sub` are never negative,
     /// and `sub` is never `i64::MAX`.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let tombstone = match bytes.len() {
             Self::LEN_PUT => false,
             Self::LEN_MAX if bytes[17] == b't' => true,
@@ -234,18 +234,18 @@ pub trait Rows: Send + Sync {
 /// The rows that can be read without waiting for the disk, for threads that serve clients.
 ///
 /// A call that needs other rows fails. The caller must ask [`CachedRows::has_missed`] before it believes an error.
-pub struct CachedRows<'a> {
+pub(crate) struct CachedRows<'a> {
     rows: &'a dyn Rows,
     has_missed: AtomicBool,
 }
 
 impl<'a> CachedRows<'a> {
-    pub fn new(rows: &'a dyn Rows) -> Self {
+    pub(crate) fn new(rows: &'a dyn Rows) -> Self {
         Self { rows, has_missed: AtomicBool::new(false) }
     }
 
     /// Returns whether a call has failed because it would have waited.
-    pub fn has_missed(&self) -> bool {
+    pub(crate) fn has_missed(&self) -> bool {
         self.has_missed.load(Ordering::Relaxed)
     }
 
@@ -291,7 +291,7 @@ pub enum RowsError {
 
 impl RowsError {
     /// Returns whether the store is damaged, as opposed to an I/O error.
-    pub fn is_damage(&self) -> bool {
+    pub(crate) fn is_damage(&self) -> bool {
         !matches!(self, Self::Io(_))
     }
 }

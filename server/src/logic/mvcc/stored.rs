@@ -100,7 +100,7 @@ fn split_key(mut rest: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// Returns the key in a stored row, or `None` if the bytes are not a `mvccpb.KeyValue`.
-pub fn key_of_row(stored: &Bytes) -> Option<Bytes> {
+pub(crate) fn key_of_row(stored: &Bytes) -> Option<Bytes> {
     decode(stored).map(|row| row.key)
 }
 

@@ -47,7 +47,7 @@ pub struct QuotaReport {
     /// The member's own quota.
     pub quota_bytes: u64,
     /// The largest quota for which the member's file system has room, once the member has measured it.
-    pub room_bytes: Option<u64>,
+    pub(crate) room_bytes: Option<u64>,
 }
 
 /// The voter for which a raised quota waits.

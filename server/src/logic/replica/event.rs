@@ -109,7 +109,7 @@ impl Event {
 
 /// An output of the replica. The owner thread performs effects in the order in which they were returned.
 #[derive(Debug)]
-pub enum Effect {
+pub(crate) enum Effect {
     /// Send messages to other members now. Everything that they confirm is durable. The leader sends entries
     /// before it persists them, so that the followers write them at the same time.
     Send(Vec<Message>),
@@ -140,18 +140,18 @@ pub enum Effect {
 /// Entries and hard state to append to the log. Replies and messages that depend on them are returned only
 /// after [`Event::Persisted`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Persist {
+pub(crate) struct Persist {
     /// Contiguous entries. They may replace the end of the log.
-    pub entries: Vec<Entry>,
+    pub(crate) entries: Vec<Entry>,
     /// The new hard state, if it changed.
-    pub hard_state: Option<HardState>,
+    pub(crate) hard_state: Option<HardState>,
     /// If set, sync this and everything before it, then report this number. If not set, losing this in a
     /// crash is harmless.
-    pub sync: Option<u64>,
+    pub(crate) sync: Option<u64>,
 }
 
 #[derive(Debug)]
-pub enum Reply {
+pub(crate) enum Reply {
     /// The command was committed and applied.
     Committed(Committed),
     /// A read of the view that starts now is linearizable.
@@ -187,7 +187,7 @@ pub enum Reply {
 pub struct TimeToLive {
     /// The time to live that was granted, in seconds.
     pub ttl_s: i64,
-    pub remaining_ms: u64,
+    pub(crate) remaining_ms: u64,
     /// Ascending.
     pub keys: Vec<Bytes>,
 }
@@ -198,7 +198,7 @@ pub struct Committed {
     pub term: u64,
     pub result: Result<Response, ApplyError>,
     /// Keeps the revisions readable that the reply contains, until the member has read them.
-    pub pin: Option<Arc<Pin>>,
+    pub(crate) pin: Option<Arc<Pin>>,
 }
 
 impl std::fmt::Debug for Committed {
@@ -232,16 +232,16 @@ impl std::fmt::Debug for Capture {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Published {
     pub raft: RaftState,
-    pub flushed_index: u64,
+    pub(crate) flushed_index: u64,
     /// Sizes of the keys and the leases.
     pub sizes: Sizes,
     pub leases: LeaseCounts,
     /// The revision of the last compaction; -1 for none.
-    pub compact_scheduled: i64,
+    pub(crate) compact_scheduled: i64,
     /// The revision of the last compaction whose deletions are all durable; -1 for none.
-    pub compact_finished: i64,
+    pub(crate) compact_finished: i64,
     /// Grows with every change of members, alarms or cluster version.
-    pub record_changes: u64,
+    pub(crate) record_changes: u64,
 }
 
 /// The position of this member in raft, and counts of its proposals.
@@ -253,17 +253,17 @@ pub struct RaftState {
     pub is_leader: bool,
     pub commit_index: u64,
     pub applied_index: u64,
-    pub proposals_pending: u64,
-    pub proposals_failed: u64,
-    pub leader_changes: u64,
+    pub(crate) proposals_pending: u64,
+    pub(crate) proposals_failed: u64,
+    pub(crate) leader_changes: u64,
     /// Term and index of the last entry, while there is no leader. They tell which member has the newest log.
-    pub last_log: (u64, u64),
+    pub(crate) last_log: (u64, u64),
     /// This member has no others beside it, leads, and has applied an entry of its own term. No other member can have
     /// applied a write before it, so each read of the view is linearizable without asking for a read index.
     pub leads_alone: bool,
     pub is_only_voter: bool,
     /// This member was added as a voter, and gets its vote once it has caught up.
-    pub awaits_vote: bool,
+    pub(crate) awaits_vote: bool,
 }
 
 /// Why a request has no result. After `Timeout`, a proposal may still be applied.

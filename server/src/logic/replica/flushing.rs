@@ -217,7 +217,7 @@ impl Replica {
     /// Begins a flush of everything applied, unless one is under way. Used for an orderly stop.
     ///
     /// Returns `true` once everything applied is durable in the state store.
-    pub fn flush_all(&mut self, effects: &mut Vec<Effect>) -> bool {
+    pub(crate) fn flush_all(&mut self, effects: &mut Vec<Effect>) -> bool {
         if self.flushing.batched_index() < self.applied_index() {
             self.flushing.request();
             self.flush_if_due(effects);
@@ -225,7 +225,7 @@ impl Replica {
         !self.is_flushing() && self.flushing.flushed_index() >= self.applied_index()
     }
 
-    pub fn is_flushing(&self) -> bool {
+    pub(crate) fn is_flushing(&self) -> bool {
         self.flushing.is_under_way()
     }
 

@@ -52,10 +52,10 @@ const CHECKPOINT_LEASES_MAX: usize = 1000;
 const CHECKPOINTS_MAX: usize = 4;
 
 /// The most keys of a lease in one reply.
-pub const LEASE_KEYS_MAX: usize = 10_000;
+pub(crate) const LEASE_KEYS_MAX: usize = 10_000;
 
 /// The most leases in one reply.
-pub const LEASES_MAX: usize = 10_000;
+pub(crate) const LEASES_MAX: usize = 10_000;
 
 /// Intervals of the leader's work on leases, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

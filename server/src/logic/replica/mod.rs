@@ -78,20 +78,19 @@ pub(crate) use compaction::RevisionAge;
 pub(crate) use contact::Contact;
 pub use disks::DiskReport;
 pub(crate) use disks::{Rating, Syncs};
-pub use divergence::{
-    CompactionHash, CopyCheck, Difference, DigestQuestion, DigestReport, DivergenceCheck,
-    DivergenceStatus,
-};
+pub(crate) use divergence::{CompactionHash, Difference, DigestReport, DivergenceStatus};
+pub use divergence::{CopyCheck, DigestQuestion, DivergenceCheck};
 pub(crate) use early_compaction::EarlyCompaction;
 pub use event::{
-    Capture, Committed, Effect, Event, Persist, Published, RaftState, Reply, RequestError,
-    RequestId, TimeToLive,
+    Capture, Committed, Event, Published, RaftState, RequestError, RequestId, TimeToLive,
 };
+pub(crate) use event::{Effect, Persist, Reply};
 pub use flushing::{FlushGrowth, FlushLimits};
 pub(crate) use index_compaction::{IndexCompaction, IndexFill, IndexPressure};
 pub(crate) use index_room::{Capacities, IndexCapacity};
 pub(crate) use kept_log::SpaceLeft;
-pub use leases::{LEASE_KEYS_MAX, LEASES_MAX, LeaseConfig};
+pub use leases::LeaseConfig;
+pub(crate) use leases::{LEASE_KEYS_MAX, LEASES_MAX};
 pub use membership::MembershipConfig;
 pub(crate) use only_voter::{Reverted, needs_several_voters};
 pub(crate) use proposals::{Observer, Proposer};
@@ -104,7 +103,7 @@ pub use survival::{
 };
 
 /// The API version that a cluster of this version agrees on.
-pub const CLUSTER_VERSION: &str = "3.7.0";
+pub(crate) const CLUSTER_VERSION: &str = "3.7.0";
 
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -153,7 +152,7 @@ pub struct Recovered {
     /// The records of the state store.
     pub stored: Restored,
     /// The generation of the state store.
-    pub generation: u64,
+    pub(crate) generation: u64,
 }
 
 /// An error after which the process must end. Every acknowledged write is in the log.
@@ -183,7 +182,7 @@ pub enum Fatal {
     Outvoted(Difference),
 }
 
-pub struct Replica {
+pub(crate) struct Replica {
     config: Config,
     now_tick: u64,
     consensus: Consensus,
@@ -214,7 +213,7 @@ impl Replica {
     ///
     /// # Errors
     /// [`Fatal`] if the recovered log and state contradict each other.
-    pub fn new(
+    pub(crate) fn new(
         config: Config,
         recovered: Recovered,
         view: Arc<View>,
@@ -255,7 +254,7 @@ impl Replica {
     ///
     /// # Errors
     /// [`Fatal`]: the process must end.
-    pub fn handle(&mut self, event: Event, effects: &mut Vec<Effect>) -> Result<(), Fatal> {
+    pub(crate) fn handle(&mut self, event: Event, effects: &mut Vec<Effect>) -> Result<(), Fatal> {
         match event {
             Event::Tick { elapsed_ms } => self.tick(elapsed_ms, effects),
             Event::Propose { id, command } => self.propose(id, command, effects),
@@ -338,7 +337,7 @@ impl Replica {
     ///
     /// # Errors
     /// [`Fatal`]: the process must end.
-    pub fn settle(&mut self, effects: &mut Vec<Effect>) -> Result<(), Fatal> {
+    pub(crate) fn settle(&mut self, effects: &mut Vec<Effect>) -> Result<(), Fatal> {
         self.log_term_id();
         self.publish_attributes();
         self.propose_member_changes(effects);
@@ -361,7 +360,7 @@ impl Replica {
     }
 
     /// Returns whether [`Replica::settle`] has more to do even if no event arrives.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         let can_apply = !self.progress.is_idle() && !self.is_apply_paused();
         let can_free_memory = self.view.compaction_runnable()
             || self.view.is_evictable()
@@ -376,7 +375,7 @@ impl Replica {
     }
 
     /// Returns the state that other threads may see.
-    pub fn published(&self) -> Published {
+    pub(crate) fn published(&self) -> Published {
         let SoftState { term, leader_id, is_leader } = self.consensus.soft_state();
         let raft = RaftState {
             term,
@@ -404,34 +403,34 @@ impl Replica {
         }
     }
 
-    pub fn lessor(&self) -> &Lessor {
+    pub(crate) fn lessor(&self) -> &Lessor {
         self.machine.lessor()
     }
 
     /// Returns raft's configuration after the last applied entry.
-    pub fn conf_state(&self) -> &ConfState {
+    pub(crate) fn conf_state(&self) -> &ConfState {
         &self.progress.conf_state
     }
 
     /// Returns the members, ascending by ID.
-    pub fn members(&self) -> Vec<Member> {
+    pub(crate) fn members(&self) -> Vec<Member> {
         self.machine.members().cloned().collect()
     }
 
     /// Returns whether the cluster knows this member with other data, which this member must have lost.
-    pub fn has_lost_data(&self) -> bool {
+    pub(crate) fn has_lost_data(&self) -> bool {
         let own = &self.config.member;
         let is_known = |member: &Member| member.id == own.id && member.incarnation != 0;
         self.machine.members().any(|known| is_known(known) && known.incarnation != own.incarnation)
     }
 
     /// Returns the IDs of removed members in ascending order.
-    pub fn removed_members(&self) -> Vec<u64> {
+    pub(crate) fn removed_members(&self) -> Vec<u64> {
         self.machine.removed().collect()
     }
 
     /// Returns the raised alarms, ascending by kind and member.
-    pub fn alarms(&self) -> Vec<Alarm> {
+    pub(crate) fn alarms(&self) -> Vec<Alarm> {
         self.machine.alarms().copied().collect()
     }
 

@@ -234,7 +234,7 @@ impl SurvivorWait {
     }
 
     /// Returns the time that the other members get to elect a leader.
-    pub fn patience(&self) -> Duration {
+    pub(crate) fn patience(&self) -> Duration {
         self.election_timeout.saturating_mul(ELECTION_TIMEOUTS)
     }
 

@@ -13,7 +13,7 @@ use crate::logic::mvcc::Mutation;
 
 impl StateMachine {
     /// Returns the users and roles for other threads. Later changes appear there too.
-    pub fn shared_auth(&self) -> SharedAuth {
+    pub(crate) fn shared_auth(&self) -> SharedAuth {
         self.shared_auth.clone()
     }
 
@@ -60,7 +60,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// The reason for the client.
-    pub fn check_leases(
+    pub(crate) fn check_leases(
         &self,
         author: &Author,
         access: Access,

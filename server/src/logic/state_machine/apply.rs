@@ -70,15 +70,15 @@ pub enum FatalError {
 
 /// The result of an applied entry, for the client request that waits for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Application {
+pub(crate) struct Application {
     /// The ID of the request; 0 if no request waits.
-    pub id: u64,
-    pub result: Result<Response, ApplyError>,
+    pub(crate) id: u64,
+    pub(crate) result: Result<Response, ApplyError>,
 }
 
 /// The state that entries change, except for the keys.
 #[derive(Debug, Default)]
-pub struct StateMachine {
+pub(crate) struct StateMachine {
     pub(super) members: BTreeMap<u64, Member>,
     pub(super) removed: BTreeSet<u64>,
     pub(super) alarms: BTreeSet<Alarm>,
@@ -100,42 +100,42 @@ pub struct StateMachine {
 
 impl StateMachine {
     /// Returns the members, ascending by ID.
-    pub fn members(&self) -> impl Iterator<Item = &Member> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = &Member> {
         self.members.values()
     }
 
     /// Returns the IDs of removed members in ascending order.
-    pub fn removed(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn removed(&self) -> impl Iterator<Item = u64> {
         self.removed.iter().copied()
     }
 
     /// Returns the raised alarms, ascending by kind and member.
-    pub fn alarms(&self) -> impl Iterator<Item = &Alarm> {
+    pub(crate) fn alarms(&self) -> impl Iterator<Item = &Alarm> {
         self.alarms.iter()
     }
 
     /// Returns whether an alarm of this kind is raised for any member.
-    pub fn is_raised(&self, kind: AlarmKind) -> bool {
+    pub(crate) fn is_raised(&self, kind: AlarmKind) -> bool {
         let of_member = |member_id| Alarm { kind, member_id };
         self.alarms.range(of_member(u64::MIN)..=of_member(u64::MAX)).next().is_some()
     }
 
-    pub fn has_alarm(&self, alarm: Alarm) -> bool {
+    pub(crate) fn has_alarm(&self, alarm: Alarm) -> bool {
         self.alarms.contains(&alarm)
     }
 
     /// Returns the API version that all members support, once the first leader has set it.
-    pub fn cluster_version(&self) -> Option<&str> {
+    pub(crate) fn cluster_version(&self) -> Option<&str> {
         self.cluster_version.as_deref()
     }
 
-    pub fn lessor(&self) -> &Lessor {
+    pub(crate) fn lessor(&self) -> &Lessor {
         &self.lessor
     }
 
     /// Returns the leases for changes without a log entry: recovery attaches keys to them, and a flush takes
     /// their changes.
-    pub fn lessor_mut(&mut self) -> &mut Lessor {
+    pub(crate) fn lessor_mut(&mut self) -> &mut Lessor {
         &mut self.lessor
     }
 
@@ -147,7 +147,7 @@ impl StateMachine {
     /// # Errors
     /// [`RowsError`] if a stored value that a compare or `ignore_value` needs cannot be read. The process
     /// must end.
-    pub fn apply(
+    pub(crate) fn apply(
         &mut self,
         request: Request,
         key_space: &mut KeySpace,
@@ -179,7 +179,7 @@ impl StateMachine {
     }
 
     /// Takes the records that have changed since the last call.
-    pub fn take_dirty(&mut self) -> Vec<TableRow> {
+    pub(crate) fn take_dirty(&mut self) -> Vec<TableRow> {
         let leases = self.lessor.take_dirty().map(|(id, lease)| TableRow {
             table: Table::Leases,
             key: Bytes::copy_from_slice(&id.to_be_bytes()),
@@ -193,7 +193,7 @@ impl StateMachine {
     }
 
     /// Returns a number that grows with every change of a member, an alarm or the cluster version.
-    pub fn changes(&self) -> u64 {
+    pub(crate) fn changes(&self) -> u64 {
         self.changes
     }
 

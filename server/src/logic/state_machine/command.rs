@@ -20,11 +20,11 @@ const HEADER_FIELD: u32 = 100;
 
 /// A command of the log, with the ID of the client request that proposed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Request {
+pub(crate) struct Request {
     /// Unique among all members and starts; 0 if no request waits for the command.
-    pub id: u64,
-    pub author: Author,
-    pub command: Command,
+    pub(crate) id: u64,
+    pub(crate) author: Author,
+    pub(crate) command: Command,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,7 +83,7 @@ impl Request {
     ///
     /// # Errors
     /// [`CommandError`]. The process must end.
-    pub fn decode(data: Bytes) -> Result<Self, CommandError> {
+    pub(crate) fn decode(data: Bytes) -> Result<Self, CommandError> {
         let mut request = pb::InternalRaftRequest::decode(data)?;
         let header = request.header.take().unwrap_or_default();
         let id = if header.id == 0 { request.id } else { header.id };
@@ -93,13 +93,13 @@ impl Request {
 }
 
 /// Encodes a command without a request ID. [`with_id`] adds the ID.
-pub fn encode(request: &pb::InternalRaftRequest) -> Bytes {
+pub(crate) fn encode(request: &pb::InternalRaftRequest) -> Bytes {
     request.encode_to_vec().into()
 }
 
 /// Sets `header.ID` of an encoded command by appending the header to it. In protobuf the fields of a message
 /// may have any order.
-pub fn with_id(command: Bytes, id: u64) -> Bytes {
+pub(crate) fn with_id(command: Bytes, id: u64) -> Bytes {
     with_header(command, pb::RequestHeader { id, ..Default::default() })
 }
 
@@ -113,7 +113,7 @@ pub(crate) fn appended_id(command: &[u8]) -> Option<u64> {
 }
 
 /// Names the author of an encoded command. An anonymous command stays as release 0.1 writes it.
-pub fn with_author(command: Bytes, author: Author) -> Bytes {
+pub(crate) fn with_author(command: Bytes, author: Author) -> Bytes {
     if author.name.is_empty() {
         return command;
     }
@@ -137,7 +137,7 @@ pub(super) fn with_header(command: Bytes, header: pb::RequestHeader) -> Bytes {
 ///
 /// # Errors
 /// If the bytes are not a command.
-pub fn quota_cost_bytes(command: &Bytes) -> Result<Option<u64>, CommandError> {
+pub(crate) fn quota_cost_bytes(command: &Bytes) -> Result<Option<u64>, CommandError> {
     let request = pb::InternalRaftRequest::decode(command.clone())?;
     Ok(match (&request.put, &request.txn, &request.lease_grant) {
         (Some(put), ..) => Some(put_cost_bytes(put)),
@@ -234,7 +234,7 @@ fn range_of(range: pb::RangeRequest) -> Result<Op, CommandError> {
 }
 
 /// Returns the query of a range request, or `None` if its sort order or sort target is unknown.
-pub fn range_query(range: &pb::RangeRequest) -> Option<RangeQuery> {
+pub(crate) fn range_query(range: &pb::RangeRequest) -> Option<RangeQuery> {
     let order = pb::range_request::SortOrder::try_from(range.sort_order).ok()?;
     let target = match pb::range_request::SortTarget::try_from(range.sort_target).ok()? {
         pb::range_request::SortTarget::Key => SortTarget::Key,
@@ -285,7 +285,7 @@ fn op_of(op: pb::RequestOp) -> Result<Op, CommandError> {
 }
 
 /// Translates a compare for the key space.
-pub fn compare_of(compare: pb::Compare) -> Compare {
+pub(crate) fn compare_of(compare: pb::Compare) -> Compare {
     use pb::compare::{CompareResult as WireResult, CompareTarget as WireTarget, TargetUnion};
     let result = match WireResult::try_from(compare.result) {
         Ok(WireResult::Equal) => CompareResult::Equal,

@@ -24,7 +24,7 @@ pub struct FlushBatch {
 
 /// The tables of the state store, except for the rows of the key space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Table {
+pub(crate) enum Table {
     /// Single records: [`MetaRecords`](super::MetaRecords), the cluster version and the past compactions.
     Meta,
     /// By member ID.
@@ -41,16 +41,16 @@ pub enum Table {
 
 impl Table {
     /// The tables that all stores have.
-    pub const ALL: [Self; 5] =
+    pub(crate) const ALL: [Self; 5] =
         [Self::Meta, Self::Members, Self::RemovedMembers, Self::Alarms, Self::Leases];
 
     /// Returns the tables that a store may have.
-    pub fn known() -> impl Iterator<Item = Self> {
+    pub(crate) fn known() -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().chain([Self::Auth])
     }
 
     /// Returns the name of the table on disk.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Meta => "meta",
             Self::Members => "members",
@@ -65,7 +65,7 @@ impl Table {
 /// A new or changed record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableRow {
-    pub table: Table,
+    pub(crate) table: Table,
     pub key: Bytes,
     /// `None` removes the record.
     pub value: Option<Bytes>,

@@ -20,7 +20,7 @@ pub fn compact(revision: i64) -> Bytes {
     encode(&pb::InternalRaftRequest { compaction, ..Default::default() })
 }
 
-pub fn raise(alarm: Alarm) -> Bytes {
+pub(crate) fn raise(alarm: Alarm) -> Bytes {
     let request = pb::AlarmRequest {
         action: pb::alarm_request::AlarmAction::Activate.into(),
         member_id: alarm.member_id,
@@ -35,7 +35,7 @@ pub(crate) fn lack_space(member_id: u64) -> Bytes {
     with_header(raise(Alarm { member_id, kind: AlarmKind::NoSpace }), header)
 }
 
-pub fn disarm(alarm: Alarm) -> Bytes {
+pub(crate) fn disarm(alarm: Alarm) -> Bytes {
     let request = pb::AlarmRequest {
         action: pb::alarm_request::AlarmAction::Deactivate.into(),
         member_id: alarm.member_id,
@@ -45,7 +45,7 @@ pub fn disarm(alarm: Alarm) -> Bytes {
 }
 
 /// Publishes the name, the client URLs and the incarnation of `member`.
-pub fn set_attributes(member: &Member) -> Bytes {
+pub(crate) fn set_attributes(member: &Member) -> Bytes {
     let set = membershippb::ClusterMemberAttrSetRequest {
         member_id: member.id,
         member_attributes: Some(membershippb::Attributes {
@@ -58,19 +58,19 @@ pub fn set_attributes(member: &Member) -> Bytes {
 }
 
 /// Sets the API version that all members support.
-pub fn set_cluster_version(version: &str) -> Bytes {
+pub(crate) fn set_cluster_version(version: &str) -> Bytes {
     let set = membershippb::ClusterVersionSetRequest { ver: version.to_owned() };
     encode(&pb::InternalRaftRequest { cluster_version_set: Some(set), ..Default::default() })
 }
 
 /// Revokes an expired lease.
-pub fn expire(Grant { id, request }: Grant) -> Bytes {
+pub(crate) fn expire(Grant { id, request }: Grant) -> Bytes {
     let lease_expire = Some(pb::LeaseExpireRequest { id, granted_by: request });
     encode(&pb::InternalRaftRequest { lease_expire, ..Default::default() })
 }
 
 /// Stores the remaining seconds of leases.
-pub fn checkpoint(remaining: impl Iterator<Item = (Grant, i64)>) -> Bytes {
+pub(crate) fn checkpoint(remaining: impl Iterator<Item = (Grant, i64)>) -> Bytes {
     let checkpoint = |(Grant { id, request }, remaining_ttl)| pb::LeaseCheckpoint {
         id,
         remaining_ttl,

@@ -21,30 +21,30 @@ pub struct Inventory {
     /// The index of the last applied entry, or 0.
     pub applied_index: u64,
     /// The term of the last applied entry, or 0.
-    pub applied_term: u64,
+    pub(crate) applied_term: u64,
     /// The configuration after the last applied entry.
     pub conf_state: ConfState,
     /// Ascending by ID.
     pub members: Vec<Member>,
     /// The IDs of removed members, ascending.
-    pub removed: Vec<u64>,
+    pub(crate) removed: Vec<u64>,
     /// Ascending by kind and member.
     pub alarms: Vec<Alarm>,
     /// The raiser of each NOSPACE alarm, if it is known.
-    pub raisers: BTreeMap<Alarm, Raiser>,
+    pub(crate) raisers: BTreeMap<Alarm, Raiser>,
     /// `None` in a store of etcd.
-    pub past_compactions: Option<PastCompactions>,
+    pub(crate) past_compactions: Option<PastCompactions>,
     /// In any order. Sorting a million leases would delay the next entry.
     pub leases: Vec<Lease>,
     /// The API version that all members support.
-    pub cluster_version: Option<String>,
-    pub auth: Arc<AuthStore>,
+    pub(crate) cluster_version: Option<String>,
+    pub(crate) auth: Arc<AuthStore>,
 }
 
 impl StateMachine {
     /// Copies all records. `applied` is the index and the term of the last applied entry, and `conf_state`
     /// the configuration after it.
-    pub fn inventory(&self, applied: (u64, u64), conf_state: ConfState) -> Inventory {
+    pub(crate) fn inventory(&self, applied: (u64, u64), conf_state: ConfState) -> Inventory {
         Inventory {
             applied_index: applied.0,
             applied_term: applied.1,
@@ -64,7 +64,7 @@ impl StateMachine {
 impl Inventory {
     /// Returns all records of the small tables, with the revisions of the last compaction and of the last finished
     /// one.
-    pub fn to_rows(&self, compact_scheduled: i64, compact_finished: i64) -> Vec<TableRow> {
+    pub(crate) fn to_rows(&self, compact_scheduled: i64, compact_finished: i64) -> Vec<TableRow> {
         let row = |table, key, value| TableRow { table, key, value: Some(value) };
         let meta = MetaRecords {
             applied_term: self.applied_term,

@@ -23,27 +23,27 @@ pub struct Lineage {
     /// The newest term IDs in the log, committed or not, ascending.
     pub terms: Vec<TermId>,
     /// `terms` has each term ID from this index on.
-    pub known_from_index: u64,
+    pub(crate) known_from_index: u64,
     pub commit_index: u64,
-    pub commit_term: u64,
+    pub(crate) commit_term: u64,
     /// Counts from the start of the process. It grows whenever a term ID is added, removed or committed.
-    pub serial: u64,
+    pub(crate) serial: u64,
 }
 
 /// The state snapshot from which a state has come. Both fields are 0 if the donor did not say so.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StateCopy {
-    pub donor_id: u64,
-    pub revision: i64,
+pub(crate) struct StateCopy {
+    pub(crate) donor_id: u64,
+    pub(crate) revision: i64,
 }
 
 /// Each flush and each state snapshot has this record, but no backup does.
 #[derive(Clone, Debug, Default)]
-pub struct LineageRecord {
+pub(crate) struct LineageRecord {
     /// Its `commit_index` is the last entry that was applied when the record was written.
-    pub lineage: Option<Lineage>,
+    pub(crate) lineage: Option<Lineage>,
     /// Set while the state is a copy that some voter has not compared with its own.
-    pub copy: Option<StateCopy>,
+    pub(crate) copy: Option<StateCopy>,
 }
 
 impl LineageRecord {

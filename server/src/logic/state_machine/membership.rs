@@ -101,13 +101,13 @@ impl ConfChange {
     ///
     /// # Errors
     /// [`CommandError`]. The process must exit.
-    pub fn decode_committed(data: &[u8]) -> Result<Self, CommandError> {
+    pub(crate) fn decode_committed(data: &[u8]) -> Result<Self, CommandError> {
         raftpb::ConfChange::decode(data)?;
         Self::decode(data).ok_or(CommandError::Unknown)
     }
 
     /// Decodes the data of an entry. Returns `None` for a change that this version does not make.
-    pub fn decode(data: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(data: &[u8]) -> Option<Self> {
         let change = raftpb::ConfChange::decode(data).ok()?;
         let record = membershippb::Member::decode(change.context()).ok()?;
         // The getter of prost would turn an unknown kind into an addition.
@@ -130,7 +130,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// Returns the reason for the client. The change must not reach raft.
-    pub fn check_conf_change(
+    pub(crate) fn check_conf_change(
         &self,
         change: &ConfChange,
         conf_state: &ConfState,
@@ -168,7 +168,7 @@ impl StateMachine {
     }
 
     /// Applies a change that [`StateMachine::check_conf_change`] accepted.
-    pub fn apply_conf_change(&mut self, change: &ConfChange) {
+    pub(crate) fn apply_conf_change(&mut self, change: &ConfChange) {
         let id = change.member.id;
         match change.kind {
             ConfChangeKind::AddVoter | ConfChangeKind::Add => {

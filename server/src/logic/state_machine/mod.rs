@@ -24,16 +24,21 @@ mod origins;
 mod records;
 mod restore;
 
-pub use apply::{Application, ApplyError, FatalError, Response, StateMachine};
-pub use command::{
-    AlarmAction, Command, CommandError, Request, compare_of, encode, quota_cost_bytes, range_query,
+pub(crate) use apply::{Application, StateMachine};
+pub use apply::{ApplyError, FatalError, Response};
+pub use command::{AlarmAction, Command, CommandError};
+pub(crate) use command::{
+    Request, appended_id, compare_of, encode, put_of, quota_cost_bytes, range_query, txn_of,
     with_author, with_id,
 };
-pub(crate) use command::{appended_id, put_of, txn_of};
-pub use flush::{FlushBatch, Table, TableRow};
+pub(crate) use flush::Table;
+pub use flush::{FlushBatch, TableRow};
 pub use inventory::Inventory;
-pub use lineage::{Lineage, LineageRecord, StateCopy, TermId};
+pub use lineage::{Lineage, TermId};
+pub(crate) use lineage::{LineageRecord, StateCopy};
 pub use membership::{ConfChange, ConfChangeKind, MembershipError};
-pub use origins::{PastCompactions, Raiser};
-pub use records::{Alarm, AlarmKind, Member, encode_lease};
-pub use restore::{MetaRecords, RestoreError, Restored};
+pub(crate) use origins::{PastCompactions, Raiser};
+pub(crate) use records::encode_lease;
+pub use records::{Alarm, AlarmKind, Member};
+pub(crate) use restore::MetaRecords;
+pub use restore::{RestoreError, Restored};

@@ -23,7 +23,7 @@ pub(super) const MEMBER_MARK: u64 = u64::MAX;
 /// after a downgrade and a second upgrade. But release 0.8 does not note that a client has taken over a member's alarm, and
 /// an alarm that etcd or release 0.8 has stored has no known raiser.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Raiser {
+pub(crate) enum Raiser {
     /// A member lacked space.
     Member,
     /// A client wants to stop all writes.
@@ -32,11 +32,11 @@ pub enum Raiser {
 
 /// The kinds of compactions that a store has had.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PastCompactions {
+pub(crate) struct PastCompactions {
     /// A client has compacted the store, and so has shown that its history may go.
-    pub by_client: bool,
+    pub(crate) by_client: bool,
     /// A leader has compacted the store for lack of space.
-    pub was_early: bool,
+    pub(crate) was_early: bool,
 }
 
 impl Raiser {

@@ -55,7 +55,7 @@ impl AlarmKind {
 
 impl Member {
     /// Returns the name for people: a peer URL, until the member has published its name.
-    pub fn label(&self) -> &str {
+    pub(crate) fn label(&self) -> &str {
         match (&*self.name, self.peer_urls.first()) {
             ("", Some(url)) => url,
             (name, _) => name,
@@ -81,7 +81,7 @@ impl Member {
     }
 
     /// Decodes a record. Returns `None` if the data is invalid.
-    pub fn decode(data: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(data: &[u8]) -> Option<Self> {
         let record = membershippb::Member::decode(data).ok().filter(|record| record.id != 0)?;
         let raft = record.raft_attributes.unwrap_or_default();
         let attributes = record.member_attributes.unwrap_or_default();
@@ -105,7 +105,7 @@ impl Alarm {
     }
 
     /// Decodes a record. Returns `None` if the data is invalid.
-    pub fn decode(data: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(data: &[u8]) -> Option<Self> {
         let record = pb::AlarmMember::decode(data).ok()?;
         let kind = match record.alarm {
             1 => AlarmKind::NoSpace,
@@ -117,7 +117,7 @@ impl Alarm {
 }
 
 /// Encodes a lease as `leasepb.Lease`.
-pub fn encode_lease(lease: Lease) -> Bytes {
+pub(crate) fn encode_lease(lease: Lease) -> Bytes {
     let Lease { id, ttl_s, remaining_ttl_s, granted_by } = lease;
     let record = leasepb::Lease { id, ttl: ttl_s, remaining_ttl: remaining_ttl_s, granted_by };
     record.encode_to_vec().into()

@@ -21,22 +21,22 @@ const COMPACT_FINISHED: &[u8] = b"finished_compact_revision";
 /// The records of the meta table that every flush writes. They describe the state after the applied entry of
 /// that flush.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MetaRecords {
+pub(crate) struct MetaRecords {
     /// The term of the last applied entry.
-    pub applied_term: u64,
+    pub(crate) applied_term: u64,
     /// The configuration after the last applied entry.
-    pub conf_state: ConfState,
+    pub(crate) conf_state: ConfState,
     /// The revision of the last compaction, or -1. Clients cannot read older revisions.
-    pub compact_scheduled: i64,
+    pub(crate) compact_scheduled: i64,
     /// The last compaction that has begun to delete rows from the store, or -1.
-    pub compact_begun: i64,
+    pub(crate) compact_begun: i64,
     /// The last compaction that has deleted all its rows from the store, or -1.
-    pub compact_finished: i64,
+    pub(crate) compact_finished: i64,
 }
 
 impl MetaRecords {
     /// Encodes the records for a flush.
-    pub fn to_rows(&self) -> Vec<TableRow> {
+    pub(crate) fn to_rows(&self) -> Vec<TableRow> {
         let conf_state = raftpb::ConfState {
             voters: self.conf_state.voters.clone(),
             learners: self.conf_state.learners.clone(),
@@ -79,23 +79,23 @@ impl Default for MetaRecords {
 /// The state machine as of the last flush.
 #[derive(Debug, Default)]
 pub struct Restored {
-    pub machine: StateMachine,
-    pub meta: MetaRecords,
+    pub(crate) machine: StateMachine,
+    pub(crate) meta: MetaRecords,
     /// Empty in a store that was created, restored or last replaced without it.
-    pub lineage: LineageRecord,
+    pub(crate) lineage: LineageRecord,
 }
 
 /// A record that cannot be decoded. The state store is damaged or from another version.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("record {key:?} of table {table:?} in the state store cannot be read{}", if self.is_newer() { "; run the newer version that wrote it" } else { "" })]
 pub struct RestoreError {
-    pub table: Table,
+    pub(crate) table: Table,
     pub key: Bytes,
 }
 
 impl RestoreError {
     /// Returns whether the record is an alarm of a kind that a newer version has added.
-    pub fn is_newer(&self) -> bool {
+    pub(crate) fn is_newer(&self) -> bool {
         self.table == Table::Alarms && etcdserverpb::AlarmMember::decode(&*self.key).is_ok()
     }
 }
@@ -105,7 +105,9 @@ impl Restored {
     ///
     /// # Errors
     /// [`RestoreError`] if a record cannot be decoded. The process must end.
-    pub fn from_rows(rows: impl IntoIterator<Item = TableRow>) -> Result<Self, RestoreError> {
+    pub(crate) fn from_rows(
+        rows: impl IntoIterator<Item = TableRow>,
+    ) -> Result<Self, RestoreError> {
         let (mut restored, mut auth) = (Self::default(), Vec::new());
         for row in rows {
             let Some(value) = &row.value else { continue };

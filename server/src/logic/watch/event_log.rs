@@ -16,7 +16,7 @@ use super::event::Event;
 use super::group::GroupId;
 
 /// The limit of the log in a member, in bytes. Tests use smaller logs.
-pub const LOG_BYTES_MAX: usize = 4 << 20;
+pub(crate) const LOG_BYTES_MAX: usize = 4 << 20;
 
 /// The memory for one match: an entry of the group, and the ID of the group beside the event.
 const MATCH_BYTES: usize = size_of::<(i64, u64)>() + size_of::<GroupId>();

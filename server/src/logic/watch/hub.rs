@@ -27,14 +27,14 @@ pub struct Hub {
 
 /// Counts for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub(crate) struct Counts {
     /// Open streams.
-    pub streams: u64,
-    pub watchers: u64,
+    pub(crate) streams: u64,
+    pub(crate) watchers: u64,
     /// Watchers that read history.
-    pub lagging: u64,
+    pub(crate) lagging: u64,
     /// Events sent since the start.
-    pub events: u64,
+    pub(crate) events: u64,
 }
 
 /// The reason why a watcher was not created.
@@ -52,7 +52,7 @@ impl Hub {
     ///
     /// Responses to clients that accept fragments are split at `fragment_bytes`, at most at 4 MiB. The event log holds
     /// `log_bytes_max` bytes. `seed` must be random, because a client that knows it can slow the hub down.
-    pub fn new(
+    pub(crate) fn new(
         revision: i64,
         fragment_bytes: usize,
         log_bytes_max: usize,
@@ -138,7 +138,7 @@ impl Hub {
     }
 
     /// Queues a response without events. Its header has the current revision.
-    pub fn notify(&self, stream: StreamId, notice: Notice, view: &View) {
+    pub(crate) fn notify(&self, stream: StreamId, notice: Notice, view: &View) {
         let (current, _) = view.revisions();
         self.lock().notify(stream, current, notice);
     }
@@ -181,7 +181,7 @@ impl Hub {
     /// Pulls as [`Hub::pull`], after `check` has had the chance to cancel watchers.
     ///
     /// No event enters the hub between both steps. So every pulled event was applied before `check` began.
-    pub fn pull_checked(
+    pub(crate) fn pull_checked(
         &self,
         stream: StreamId,
         responses: &mut Responses,
@@ -231,18 +231,18 @@ impl Hub {
     }
 
     /// Makes every idle stream pull again.
-    pub fn wake_all(&self) {
+    pub(crate) fn wake_all(&self) {
         let wakers: Vec<_> =
             self.lock().streams.values_mut().filter_map(|stream| stream.waker.take()).collect();
         wakers.into_iter().for_each(Waker::wake);
     }
 
     /// Returns whether there are watchers.
-    pub fn is_watched(&self) -> bool {
+    pub(crate) fn is_watched(&self) -> bool {
         self.is_watched.load(Ordering::SeqCst)
     }
 
-    pub fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> Counts {
         let state = self.lock();
         Counts { lagging: state.lagging_count(), ..state.counts }
     }
@@ -253,7 +253,7 @@ impl Hub {
 }
 
 /// The watchers of one stream, while the hub is locked.
-pub struct Watchers<'a> {
+pub(crate) struct Watchers<'a> {
     state: &'a mut State,
     stream: StreamId,
 }
@@ -286,7 +286,7 @@ impl Watchers<'_> {
     }
 
     /// Cancels each watcher for whose keys `refuse` returns a reason.
-    pub fn cancel_refused(self, refuse: impl Fn(&KeyRange) -> Option<String>) {
+    pub(crate) fn cancel_refused(self, refuse: impl Fn(&KeyRange) -> Option<String>) {
         let Self { state, stream } = self;
         let watchers = state.streams.get(&stream).into_iter().flat_map(|stream| &stream.watchers);
         let refused = watchers.filter_map(|(id, watcher)| {

@@ -86,12 +86,12 @@ mod stream;
 mod tests;
 
 pub use event::Filter;
-pub use event_log::LOG_BYTES_MAX;
-pub use hub::{Counts, CreateError, Hub, Watchers};
+pub(crate) use event_log::LOG_BYTES_MAX;
+pub use hub::{CreateError, Hub};
 pub(crate) use large::PIECE_BYTES;
 pub use large::{LargeRevision, Piece};
 pub use pull::Pulled;
-pub(crate) use responses::Delivery;
-pub use responses::{Head, MESSAGE_BYTES_MAX, Notice, PREFIX_LEN, Responses};
+pub(crate) use responses::{Delivery, MESSAGE_BYTES_MAX, Notice};
+pub use responses::{Head, PREFIX_LEN, Responses};
 pub use scan::Scan;
 pub use stream::{Interest, StreamId};

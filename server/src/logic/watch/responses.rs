@@ -21,7 +21,7 @@ pub const PREFIX_LEN: usize = 5;
 /// The longest message that the gRPC library of Go sends and receives.
 ///
 /// Only a response without fragments can be longer: the events of a transaction that deletes gigabytes.
-pub const MESSAGE_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { i32::MAX as usize };
+pub(crate) const MESSAGE_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { i32::MAX as usize };
 
 /// The most bytes of events in a response that could have fewer. By default, gRPC clients refuse a message above 4 MiB.
 pub(super) const EVENT_BYTES_MAX: usize = (4 << 20) - HEAD_BYTES_MAX;
@@ -58,12 +58,12 @@ pub struct Head {
 
 /// A response without events: a watcher was created or canceled, or has reached a revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Notice {
-    pub watch_id: i64,
-    pub created: bool,
-    pub canceled: bool,
-    pub compact_revision: i64,
-    pub cancel_reason: String,
+pub(crate) struct Notice {
+    pub(crate) watch_id: i64,
+    pub(crate) created: bool,
+    pub(crate) canceled: bool,
+    pub(crate) compact_revision: i64,
+    pub(crate) cancel_reason: String,
 }
 
 /// Encoded bytes with large values between them. In events, *large* begins at [`DEFERRED_BYTES_MIN`].
@@ -159,10 +159,10 @@ pub struct Responses {
     /// The number of events in all responses.
     pub events: u64,
     /// Whether some of the events were read from the past, for this stream alone.
-    pub has_history: bool,
+    pub(crate) has_history: bool,
     /// The length of a response that is missing here because it is longer than [`MESSAGE_BYTES_MAX`]. The stream must
     /// end, because the client would miss events.
-    pub too_large_bytes: Option<usize>,
+    pub(crate) too_large_bytes: Option<usize>,
     /// A revision that follows these responses. Only for a stream that [takes large revisions](super::Hub::open_for_large).
     pub(crate) large: Option<Box<LargeRevision>>,
     /// The most bytes that the caller of the pull has memory for. `None` stands for any number.
@@ -226,7 +226,7 @@ impl Responses {
     }
 
     /// Returns the responses in pieces, of which the large ones are shared with other streams.
-    pub fn into_pieces(self) -> VecDeque<Bytes> {
+    pub(crate) fn into_pieces(self) -> VecDeque<Bytes> {
         self.encoded.into_pieces()
     }
 

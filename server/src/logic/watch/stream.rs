@@ -26,7 +26,7 @@ pub struct StreamId(pub(super) u64);
 
 impl StreamId {
     /// Returns the number of the stream, which no other stream of the hub has.
-    pub fn number(self) -> u64 {
+    pub(crate) fn number(self) -> u64 {
         self.0
     }
 }

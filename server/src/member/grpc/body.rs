@@ -266,7 +266,7 @@ fn flow_of(method: usize) -> Flow {
 }
 
 /// The body of a reply: a status page, JSON, or the messages and trailers of a recorded call.
-pub struct ReplyBody {
+pub(crate) struct ReplyBody {
     inner: tonic::body::Body,
     call: Option<CallRecord>,
     /// `None` if the gateway passes the pieces on, and for a page until it is [counted](ReplyBody::counted).
@@ -276,7 +276,7 @@ pub struct ReplyBody {
 }
 
 impl ReplyBody {
-    pub fn page(text: String) -> Self {
+    pub(crate) fn page(text: String) -> Self {
         Self::whole(text.into())
     }
 

@@ -55,14 +55,14 @@ const LEADERLESS_TIMEOUTS: u32 = 3;
 const SINGLE_RENEWAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug)]
-pub struct CallTimes {
+pub(crate) struct CallTimes {
     /// A unary call, a `RangeStream` or a lease renewal that takes longer is logged.
-    pub slow: Duration,
-    pub progress_interval: ProgressInterval,
+    pub(crate) slow: Duration,
+    pub(crate) progress_interval: ProgressInterval,
 }
 
 /// All gRPC services of one member.
-pub struct Api {
+pub(crate) struct Api {
     context: Context,
     metrics: Arc<Metrics>,
     message_bytes_max: usize,
@@ -208,7 +208,7 @@ impl Api {
 
     /// Reports clients that delayed a compaction. Ends the streams that require a leader once there was none for three election timeouts, as in etcd. Spawn this on the
     /// runtime that serves the streams.
-    pub async fn watch_streams(self: Arc<Self>, election_timeout: Duration) -> Infallible {
+    pub(crate) async fn watch_streams(self: Arc<Self>, election_timeout: Duration) -> Infallible {
         let leader_id = &self.context.handle().status().raft.leader_id;
         let (mut leaderless, mut users) = (0, self.context.handle().auth());
         loop {

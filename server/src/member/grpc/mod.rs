@@ -24,7 +24,7 @@ mod unary;
 mod watch;
 mod wire;
 
-pub use body::ReplyBody;
+pub(crate) use body::ReplyBody;
 pub(crate) use cut_off::RefusedStream;
-pub use dispatch::{Api, CallTimes};
+pub(crate) use dispatch::{Api, CallTimes};
 pub(crate) use watch::EndOfWatch;

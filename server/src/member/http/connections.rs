@@ -46,12 +46,12 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How a listener treats its connections.
 #[derive(Clone)]
-pub struct ConnectionOptions {
-    pub http2: Http2Config,
-    pub limit: ConnectionLimit,
+pub(crate) struct ConnectionOptions {
+    pub(crate) http2: Http2Config,
+    pub(crate) limit: ConnectionLimit,
     /// Counts open connections.
-    pub metrics: Arc<Metrics>,
-    pub memory: ClientMemory,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) memory: ClientMemory,
 }
 
 /// The default serves plaintext on the calling thread.

@@ -18,9 +18,8 @@ mod path;
 mod resets;
 mod router;
 mod shedding;
-pub mod status_pages;
+pub(crate) mod status_pages;
 
-pub use connections::ConnectionOptions;
-pub(crate) use connections::Serving;
-pub use router::{Router, Services};
+pub(crate) use connections::{ConnectionOptions, Serving};
+pub(crate) use router::{Router, Services};
 pub(crate) use shedding::Shedding;

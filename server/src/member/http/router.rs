@@ -16,25 +16,25 @@ use crate::member::runtime::Progress;
 
 /// Answers the requests of one listener.
 #[derive(Clone)]
-pub struct Router {
+pub(crate) struct Router {
     /// Whether the listener serves gRPC.
-    pub grpc: bool,
+    pub(crate) grpc: bool,
     /// The pages that the listener serves, if any.
-    pub pages: Option<PageSet>,
+    pub(crate) pages: Option<PageSet>,
     /// `None` until the member has recovered and knows a leader. The channel closes if the member stops before, for
     /// example to start again with a state snapshot.
-    pub services: watch::Receiver<Option<Services>>,
+    pub(crate) services: watch::Receiver<Option<Services>>,
     /// The progress of recovery, shown until the member has recovered.
-    pub recovery: Arc<Progress>,
+    pub(crate) recovery: Arc<Progress>,
 }
 
 /// The services of a recovered member.
 #[derive(Clone)]
-pub struct Services {
-    pub api: Arc<Api>,
+pub(crate) struct Services {
+    pub(crate) api: Arc<Api>,
     /// Whether new connections may use `api`.
-    pub admits_calls: bool,
-    pub pages: Arc<StatusPages>,
+    pub(crate) admits_calls: bool,
+    pub(crate) pages: Arc<StatusPages>,
 }
 
 fn admits_calls(services: Option<&Services>) -> bool {

@@ -55,7 +55,7 @@ static NEXT_CONNECTION: AtomicU64 = AtomicU64::new(1);
 
 /// The accounts of all connections. Cheap to clone.
 #[derive(Clone)]
-pub struct ClientMemory(Arc<Shared>);
+pub(crate) struct ClientMemory(Arc<Shared>);
 
 struct Shared {
     budget: Mutex<Budget>,
@@ -68,7 +68,7 @@ struct Shared {
 
 /// The account of a connection. Cheap to clone. After the end of the connection it does nothing.
 #[derive(Clone, Default)]
-pub struct Account {
+pub(crate) struct Account {
     owner: Arc<Owner>,
     certificate: Option<Arc<Certificate>>,
 }
@@ -103,7 +103,7 @@ struct Turns {
 }
 
 /// An open connection, whose account is removed when this is dropped.
-pub struct OpenAccount(Account);
+pub(crate) struct OpenAccount(Account);
 
 /// Memory on an account, until this is dropped.
 #[derive(Default)]
@@ -144,7 +144,7 @@ impl Default for ClientMemory {
 impl ClientMemory {
     /// Returns accounts that may have `bytes_max` together. 0 stands for a quarter of the memory that the process may use,
     /// and more while that memory is free.
-    pub fn new(bytes_max: usize) -> Self {
+    pub(crate) fn new(bytes_max: usize) -> Self {
         Self::within(match bytes_max {
             0 => Budget::elastic(
                 process_memory::limit_bytes(),
@@ -205,7 +205,7 @@ impl ClientMemory {
     }
 
     /// Opens the account of the client at `address`. The receiver gets the bytes on the account once the connection must be closed.
-    pub fn open(&self, address: &str) -> (OpenAccount, oneshot::Receiver<usize>) {
+    pub(crate) fn open(&self, address: &str) -> (OpenAccount, oneshot::Receiver<usize>) {
         let (close, closed) = oneshot::channel();
         let flags = Arc::new(Flags::default());
         let id = self.0.budget.lock().open(Arc::clone(&flags), close);
@@ -228,7 +228,7 @@ impl ClientMemory {
 }
 
 impl OpenAccount {
-    pub fn account(&self) -> Account {
+    pub(crate) fn account(&self) -> Account {
         self.0.clone()
     }
 }
@@ -265,7 +265,7 @@ impl fmt::Display for Account {
 
 impl Account {
     /// Returns the client's certificate, which the TLS handshake has verified.
-    pub fn certificate(&self) -> Option<&Certificate> {
+    pub(crate) fn certificate(&self) -> Option<&Certificate> {
         self.certificate.as_deref()
     }
 

@@ -76,7 +76,7 @@ pub struct TooFewFiles {
 
 /// The limit on open connections. Clones share it.
 #[derive(Clone)]
-pub struct ConnectionLimit {
+pub(crate) struct ConnectionLimit {
     free: Arc<Semaphore>,
     connections_max: usize,
     last_warning: Arc<Mutex<Option<Instant>>>,
@@ -313,7 +313,7 @@ impl ConnectionLimit {
     }
 
     /// Returns the limit for ports that serve only health and metrics.
-    pub fn for_probes() -> Self {
+    pub(crate) fn for_probes() -> Self {
         let probes_max = probes_max(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX));
         let age_min = PROBE_AGE_PER_CONNECTION * probes_max as u32;
         let eviction = Eviction::new(age_min, "--listen-metrics-urls");

@@ -81,7 +81,7 @@ fn free_ports(taken: SocketAddr) -> Option<(SocketAddr, SocketAddr)> {
 }
 
 /// A bound socket.
-pub enum Listener {
+pub(crate) enum Listener {
     Tcp(TcpListener),
     /// The file of the socket is removed when the listener is dropped.
     Unix(UnixListener, PathBuf),
@@ -95,7 +95,7 @@ impl Listener {
     ///
     /// # Errors
     /// If the socket cannot be bound: the process prints the error and ends.
-    pub fn bind(
+    pub(crate) fn bind(
         addr: &ListenAddr,
         flag: &'static str,
         reuse_port: bool,

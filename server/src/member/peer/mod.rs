@@ -81,7 +81,7 @@ pub use identity::{ListedProcess, Unverified};
 pub use join::JoinError;
 pub(crate) use join::{Listed, Search};
 pub(crate) use security::PeerSecurity;
-pub use service::PeerServer;
+pub(crate) use service::PeerServer;
 pub use state::StateStorage;
 pub use state::{RetryPause, offer};
 pub(crate) use state::{is_lack_of_space, is_write_error};
@@ -182,7 +182,7 @@ impl Peers {
     }
 
     /// Refuses peers that were restored from another snapshot than `snapshot`. Call this before the member starts.
-    pub fn require_snapshot(&self, snapshot: &str) {
+    pub(crate) fn require_snapshot(&self, snapshot: &str) {
         self.shared.restored_from.get_or_init(|| snapshot.to_owned());
     }
 

@@ -52,7 +52,7 @@ pub(super) const STALLED_KEY: &str = "quorate-stalled";
 pub(super) const TRACE_KEY: &str = "quorate-trace-bin";
 
 /// The thread that connects this member with its peers. It ends with the process.
-pub struct PeerServer {
+pub(crate) struct PeerServer {
     start: oneshot::Sender<Member>,
     pub(super) service: Service,
 }
@@ -122,7 +122,7 @@ impl PeerServer {
     }
 
     /// Tells the other initial members of a new cluster that this member has an empty data directory.
-    pub fn wait_as_new(&self, cluster_id: u64) {
+    pub(crate) fn wait_as_new(&self, cluster_id: u64) {
         self.service.new_cluster.get_or_init(|| cluster_id);
     }
 
@@ -137,7 +137,7 @@ impl PeerServer {
     }
 
     /// Connects to the peers, and answers them.
-    pub fn start(self, peers: Peers, handle: Handle, storage: StateStorage) {
+    pub(crate) fn start(self, peers: Peers, handle: Handle, storage: StateStorage) {
         peers.shared.security.get_or_init(|| self.service.security);
         // The thread waits for this.
         let _ = self.start.send(Member { peers, handle, receiver: Receiver::new(storage) });

@@ -116,7 +116,7 @@ pub struct Recovered {
     pub wal: Wal,
     pub store: StateStore,
     /// The keys as of the applied index.
-    pub view: Arc<View>,
+    pub(crate) view: Arc<View>,
     /// For [`replica::Replica::new`].
     pub replica: replica::Recovered,
     pub report: Report,

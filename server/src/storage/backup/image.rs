@@ -292,7 +292,7 @@ impl Image {
     }
 
     /// Returns the error for content that no backup has.
-    pub fn damaged(&self, what: impl Into<String>) -> ImageError {
+    pub(crate) fn damaged(&self, what: impl Into<String>) -> ImageError {
         ImageError::Damaged { path: self.path.clone(), what: what.into() }
     }
 }

@@ -52,17 +52,17 @@ use crate::logic::state_machine::Inventory;
 const RECORDS_PER_STEP: usize = if cfg!(test) { 9 } else { 10_000 };
 
 /// The length of the SHA-256 digest that the client gets after the file, in bytes.
-pub const DIGEST_BYTES: usize = 32;
+pub(crate) const DIGEST_BYTES: usize = 32;
 
 /// A backup in progress: call [`Backup::measure`] until it returns the length, then [`Backup::write`].
-pub struct Backup {
+pub(crate) struct Backup {
     source: Source,
     stage: Stage,
     digest: Context,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum BackupError {
+pub(crate) enum BackupError {
     #[error(transparent)]
     Read(#[from] ReadError),
     /// The two passes laid out different pages. The client must discard the file.
@@ -102,7 +102,7 @@ impl Backup {
     /// Returns a backup of the rows in `history` and of `inventory`, which the caller took at the same revision.
     ///
     /// `storage_version` names the etcd version whose format the file has, such as "3.7.0".
-    pub fn new(
+    pub(crate) fn new(
         (history, rows): (Arc<History>, Arc<dyn Rows>),
         inventory: &Inventory,
         cluster_id: u64,
@@ -134,7 +134,7 @@ impl Backup {
     /// # Errors
     /// `Compacted` if the caller paused until the pin expired, and a compaction then removed rows.
     /// `Rows` if the store cannot be read.
-    pub fn measure(&mut self) -> Result<Option<u64>, ReadError> {
+    pub(crate) fn measure(&mut self) -> Result<Option<u64>, ReadError> {
         if let Stage::Measure(pass) = &mut self.stage {
             if pass.step(&self.source)? {
                 return Ok(None);
@@ -146,7 +146,7 @@ impl Backup {
         Ok(self.len())
     }
 
-    pub fn is_measured(&self) -> bool {
+    pub(crate) fn is_measured(&self) -> bool {
         matches!(self.stage, Stage::Write { .. })
     }
 
@@ -157,7 +157,7 @@ impl Backup {
     ///
     /// # Panics
     /// If [`Backup::measure`] has not returned the length yet.
-    pub fn write(&mut self, out: &mut Vec<u8>) -> Result<bool, BackupError> {
+    pub(crate) fn write(&mut self, out: &mut Vec<u8>) -> Result<bool, BackupError> {
         let Stage::Write { pass, pages } = &mut self.stage else {
             panic!("a backup must be measured before it is written");
         };
@@ -183,7 +183,7 @@ impl Backup {
     }
 
     /// Returns the SHA-256 of all bytes written so far.
-    pub fn digest(&self) -> [u8; DIGEST_BYTES] {
+    pub(crate) fn digest(&self) -> [u8; DIGEST_BYTES] {
         self.digest.clone().finish().as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
 

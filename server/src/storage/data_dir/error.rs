@@ -12,25 +12,25 @@ pub mod exit {
     use quorate_proto::member_exit;
 
     /// The setting names a folder inside a data dir of Quorate. Nothing is lost.
-    pub const SETTING: u8 = 1;
+    pub(crate) const SETTING: u8 = 1;
     /// Another process uses the data dir.
-    pub const LOCKED: u8 = 10;
+    pub(crate) const LOCKED: u8 = 10;
     /// The folder is a data dir of etcd, or is inside one.
-    pub const ETCD: u8 = 11;
+    pub(crate) const ETCD: u8 = 11;
     /// The state store belongs to another data dir.
-    pub const OTHER_CLUSTER: u8 = 12;
+    pub(crate) const OTHER_CLUSTER: u8 = 12;
     /// A newer version wrote the data dir, a command or a table, or another version wrote the state store.
-    pub const NEWER_FORMAT: u8 = member_exit::NEWER_FORMAT;
+    pub(crate) const NEWER_FORMAT: u8 = member_exit::NEWER_FORMAT;
     /// The identity of the data dir is damaged or missing.
-    pub const IDENTITY_DAMAGED: u8 = member_exit::IDENTITY_DAMAGED;
+    pub(crate) const IDENTITY_DAMAGED: u8 = member_exit::IDENTITY_DAMAGED;
     /// The path is not a folder.
-    pub const NOT_A_FOLDER: u8 = 16;
+    pub(crate) const NOT_A_FOLDER: u8 = 16;
     /// The process has no permission for the data dir.
-    pub const NO_PERMISSION: u8 = 17;
+    pub(crate) const NO_PERMISSION: u8 = 17;
     /// The log is missing, or a restore has not succeeded.
     pub const LOG_ABSENT: u8 = member_exit::LOG_ABSENT;
     /// The log belongs to another data dir.
-    pub const LOG_FOREIGN: u8 = 19;
+    pub(crate) const LOG_FOREIGN: u8 = 19;
     /// The disk is full, or failed.
     pub const DISK: u8 = 20;
     /// The log is damaged.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::level::{FIRST_LEVEL, USERS_LEVEL};
 
 /// The newest format that this version reads and writes. Its fields are those of format 3, and it stands for level 2.
-pub const FORMAT: u64 = 4;
+pub(crate) const FORMAT: u64 = 4;
 /// The newest format of release 0.1.
 const FORMAT_WITHOUT_USERS: u64 = 3;
 /// The format without a [`Survivor`].
@@ -30,9 +30,9 @@ pub struct Identity {
     /// The name that the member had at the creation. Only people read it.
     pub name: String,
     /// The version that created the data dir, and the backup if the data dir was restored.
-    pub created_by: String,
+    pub(crate) created_by: String,
     /// The flags that determined the IDs. Only people read them. `None` in format 1.
-    pub made_with: Option<MadeWith>,
+    pub(crate) made_with: Option<MadeWith>,
     /// Set once the member has left a lost cluster.
     pub survivor: Option<Survivor>,
     /// See [`Level`](super::Level).
@@ -43,11 +43,11 @@ pub struct Identity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Survivor {
     /// The cluster for which the data dir was created. The log, the state store and the index files keep this ID.
-    pub first_cluster_id: u64,
+    pub(crate) first_cluster_id: u64,
     /// The last log entry of the lost cluster.
-    pub last_index: u64,
+    pub(crate) last_index: u64,
     /// Every start since then had `--force-new-cluster`, which now has no effect.
-    pub is_still_forced: bool,
+    pub(crate) is_still_forced: bool,
 }
 
 /// The flags that determine the IDs of a cluster and of its first members.
@@ -55,8 +55,8 @@ pub struct Survivor {
 #[serde(deny_unknown_fields)]
 pub struct MadeWith {
     /// `--initial-cluster`, or its default.
-    pub initial_cluster: String,
-    pub initial_cluster_token: String,
+    pub(crate) initial_cluster: String,
+    pub(crate) initial_cluster_token: String,
 }
 
 impl fmt::Display for MadeWith {
@@ -109,13 +109,13 @@ struct Versioned {
 
 impl Identity {
     /// Returns the cluster ID in the log, the state store and the index files.
-    pub fn files_cluster_id(&self) -> u64 {
+    pub(crate) fn files_cluster_id(&self) -> u64 {
         self.survivor.map_or(self.cluster_id, |survivor| survivor.first_cluster_id)
     }
 
     /// Describes the backup from which the data dir was restored. Backups with equal contents have equal descriptions, in
     /// all releases.
-    pub fn restored_from(&self) -> Option<&str> {
+    pub(crate) fn restored_from(&self) -> Option<&str> {
         self.created_by.split_once(RESTORED_FROM).map(|(_, backup)| backup)
     }
 

@@ -18,11 +18,11 @@ use super::{DataDir, DataDirError, Identity, Layout};
 use crate::storage::fs::SharedFs;
 
 /// Release 0.1 reads all data of this level.
-pub const FIRST_LEVEL: u32 = 1;
+pub(crate) const FIRST_LEVEL: u32 = 1;
 /// The level with users and roles.
 pub const USERS_LEVEL: u32 = 2;
 /// The highest level that this binary supports.
-pub const APPLY_LEVEL: u32 = USERS_LEVEL;
+pub(crate) const APPLY_LEVEL: u32 = USERS_LEVEL;
 
 /// The level of a running member, which never falls. The default has no data directory.
 #[derive(Default)]

@@ -36,9 +36,10 @@ use std::path::{Path, PathBuf};
 
 use self::creation::Purpose;
 pub use self::error::{DataDirError, exit};
-pub(crate) use self::identity::RESTORED_FROM;
-pub use self::identity::{FORMAT, Identity, MadeWith, Survivor};
-pub use self::level::{APPLY_LEVEL, FIRST_LEVEL, Level, USERS_LEVEL};
+pub(crate) use self::identity::{FORMAT, RESTORED_FROM};
+pub use self::identity::{Identity, MadeWith, Survivor};
+pub(crate) use self::level::{APPLY_LEVEL, FIRST_LEVEL};
+pub use self::level::{Level, USERS_LEVEL};
 use super::fs::{OpenMode, SharedFs};
 use super::wal::Owner;
 
@@ -57,9 +58,9 @@ const OWN_NAMES: [&str; 9] = [
     "lost+found",
 ];
 /// The directory in which a migration works. Once it has etcd's `member`, only the migration may continue.
-pub const ETCD_MIGRATION: &str = "etcd-migration";
+pub(crate) const ETCD_MIGRATION: &str = "etcd-migration";
 /// The name of etcd's files after a migration. Further migrations append a number.
-pub const ETCD_BACKUP: &str = "etcd-backup";
+pub(crate) const ETCD_BACKUP: &str = "etcd-backup";
 /// The beginning of the name of each snapshot that a survivor has saved.
 pub(crate) const BEFORE_RECOVERY: &str = "before-recovery";
 /// The first bytes of a reserve file, which the first release kept for a start on a full disk.
@@ -95,7 +96,7 @@ impl DataDir {
     ///
     /// # Errors
     /// `Locked` if a process uses the data dir. `IdentityDamaged` if the folder does not say whose data it has.
-    pub fn lock_stopped(
+    pub(crate) fn lock_stopped(
         fs: &SharedFs,
         path: &Path,
     ) -> Result<(Identity, Box<dyn Send + Sync>), DataDirError> {
@@ -143,7 +144,11 @@ impl DataDir {
     ///
     /// # Errors
     /// The process must end with the text of the error and with [`DataDirError::exit_code`].
-    pub fn open(fs: SharedFs, path: &Path, wal_dir: Option<&Path>) -> Result<Self, DataDirError> {
+    pub(crate) fn open(
+        fs: SharedFs,
+        path: &Path,
+        wal_dir: Option<&Path>,
+    ) -> Result<Self, DataDirError> {
         Self::open_for(fs, path, wal_dir, Purpose::Member)
     }
 
@@ -151,7 +156,7 @@ impl DataDir {
     ///
     /// # Errors
     /// The errors of [`open`](Self::open).
-    pub fn open_for_restore(
+    pub(crate) fn open_for_restore(
         fs: SharedFs,
         path: &Path,
         wal_dir: Option<&Path>,
@@ -197,7 +202,7 @@ impl DataDir {
     ///
     /// # Panics
     /// If the data dir already has an identity.
-    pub fn finish_creation(&mut self, identity: Identity) -> Result<(), DataDirError> {
+    pub(crate) fn finish_creation(&mut self, identity: Identity) -> Result<(), DataDirError> {
         assert!(self.identity.is_none(), "a data dir gets its identity once");
         self.layout.write_identity(&self.fs, &identity)?;
         self.layout.finish_interrupted_changes(&self.fs)?;
@@ -209,7 +214,7 @@ impl DataDir {
     ///
     /// # Errors
     /// The process must end.
-    pub fn change_identity(&mut self, identity: Identity) -> Result<(), DataDirError> {
+    pub(crate) fn change_identity(&mut self, identity: Identity) -> Result<(), DataDirError> {
         self.layout.write_identity(&self.fs, &identity)?;
         self.identity = Some(identity);
         Ok(())
@@ -219,7 +224,7 @@ impl DataDir {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn remove_reserves(&self) -> Result<(), DataDirError> {
+    pub(crate) fn remove_reserves(&self) -> Result<(), DataDirError> {
         for path in [self.layout.root.join("member/reserve"), self.layout.wal.join("reserve")] {
             // `--wal-dir` may have a file or a directory of the user with this name.
             let head = read_whole(&self.fs, &path).unwrap_or_default();
@@ -231,7 +236,7 @@ impl DataDir {
     }
 
     /// Returns `None` until the creation is finished.
-    pub fn identity(&self) -> Option<&Identity> {
+    pub(crate) fn identity(&self) -> Option<&Identity> {
         self.identity.as_ref()
     }
 
@@ -240,7 +245,7 @@ impl DataDir {
     ///
     /// # Errors
     /// `LogForeign` if the log belongs to another data dir.
-    pub fn check_log(&self, owner: Owner) -> Result<(), DataDirError> {
+    pub(crate) fn check_log(&self, owner: Owner) -> Result<(), DataDirError> {
         let Some(identity) = &self.identity else { return Ok(()) };
         let Owner { metadata, stamp } = owner;
         let path = self.layout.wal.clone();
@@ -260,7 +265,7 @@ impl DataDir {
     ///
     /// # Errors
     /// If the folder cannot be listed.
-    pub fn foreign(&self) -> Result<Vec<PathBuf>, DataDirError> {
+    pub(crate) fn foreign(&self) -> Result<Vec<PathBuf>, DataDirError> {
         let mut names = list(&self.fs, &self.layout.root)?;
         let is_own = |name: &PathBuf| OWN_NAMES.iter().any(|own| name == Path::new(own));
         let is_log = |name: &PathBuf| self.layout.wal.starts_with(self.layout.root.join(name));
@@ -275,7 +280,7 @@ impl DataDir {
     ///
     /// # Errors
     /// `Deleted`: the process must end.
-    pub fn check_not_deleted(&self) -> Result<(), DataDirError> {
+    pub(crate) fn check_not_deleted(&self) -> Result<(), DataDirError> {
         let has_state = exists(&self.fs, &self.layout.state());
         // The lock of a copy would be free.
         let is_locked = |folder: &PathBuf| lock_folder(&self.fs, folder, "--data-dir").is_err();
@@ -292,20 +297,20 @@ impl DataDir {
         &self.layout.root
     }
 
-    pub fn wal_dir(&self) -> &Path {
+    pub(crate) fn wal_dir(&self) -> &Path {
         &self.layout.wal
     }
 
-    pub fn state_path(&self) -> PathBuf {
+    pub(crate) fn state_path(&self) -> PathBuf {
         self.layout.state()
     }
 
     /// The folder of received state snapshots.
-    pub fn snap_dir(&self) -> PathBuf {
+    pub(crate) fn snap_dir(&self) -> PathBuf {
         self.layout.snap()
     }
 
-    pub fn index_dir(&self) -> PathBuf {
+    pub(crate) fn index_dir(&self) -> PathBuf {
         self.layout.index()
     }
 }

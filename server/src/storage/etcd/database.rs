@@ -35,7 +35,11 @@ pub(super) fn records(image: &Image, bucket: &str) -> Result<Vec<(Bytes, Bytes)>
 ///
 /// # Errors
 /// [`ImageError`] if the bucket cannot be read.
-pub fn read_value(image: &Image, bucket: &str, name: &[u8]) -> Result<Option<Bytes>, ImageError> {
+pub(crate) fn read_value(
+    image: &Image,
+    bucket: &str,
+    name: &[u8],
+) -> Result<Option<Bytes>, ImageError> {
     Ok(records(image, bucket)?.into_iter().find(|(key, _)| key == name).map(|(_, value)| value))
 }
 
@@ -69,7 +73,7 @@ pub(super) fn read_alarms(image: &Image) -> Result<Vec<Alarm>, ImageError> {
 ///
 /// # Errors
 /// [`ImageError`] if a record cannot be read.
-pub fn read_users(image: &Image) -> Result<AuthStore, ImageError> {
+pub(crate) fn read_users(image: &Image) -> Result<AuthStore, ImageError> {
     let mut all = Vec::new();
     for bucket in auth::BUCKETS {
         let is_mark = |key: &Bytes| bucket == "auth" && key == USERS_LOST;
@@ -107,7 +111,7 @@ pub(crate) fn lease_record(id: i64, ttl_s: i64) -> Bytes {
 ///
 /// Before 3.6, a database lacks checkpoints that the WAL has. A leader without a checkpoint would not clear it on
 /// renewal, and the next leader would expire the lease early. So no member keeps a checkpoint of etcd.
-pub fn without_checkpoint(record: &[u8]) -> Option<Bytes> {
+pub(crate) fn without_checkpoint(record: &[u8]) -> Option<Bytes> {
     let lease = leasepb::Lease::decode(record).ok()?;
     Some(leasepb::Lease { remaining_ttl: 0, ..lease }.encode_to_vec().into())
 }

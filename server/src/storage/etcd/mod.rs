@@ -33,8 +33,9 @@ use std::sync::Arc;
 use rustix::fs::FlockOperation;
 
 pub(crate) use self::commands::translate_next;
-pub(crate) use self::database::{has_lost_users, lease_record, read_lease_ttls};
-pub use self::database::{read_users, read_value, without_checkpoint};
+pub(crate) use self::database::{
+    has_lost_users, lease_record, read_lease_ttls, read_users, read_value, without_checkpoint,
+};
 pub(crate) use self::live::{FollowError, LiveWal};
 use self::replay::Replay;
 pub(crate) use self::v2::V2Data;
@@ -102,19 +103,19 @@ impl EtcdError {
 }
 
 /// A stopped member of etcd, which cannot start while this value exists.
-pub struct EtcdMember {
-    pub metadata: Metadata,
+pub(crate) struct EtcdMember {
+    pub(crate) metadata: Metadata,
     /// The database, for its keys and leases.
-    pub image: Image,
+    pub(crate) image: Image,
     /// The other records of the database. Has no leases.
-    pub inventory: Inventory,
-    pub hard_state: HardState,
+    pub(crate) inventory: Inventory,
+    pub(crate) hard_state: HardState,
     /// The translated entries after the applied index.
-    pub entries: Vec<Entry>,
+    pub(crate) entries: Vec<Entry>,
     /// The database or an entry has users or roles.
-    pub has_users: bool,
+    pub(crate) has_users: bool,
     /// `etcdutl snapshot restore` has created the directory, and the member has seen no leader since.
-    pub is_restored: bool,
+    pub(crate) is_restored: bool,
     /// An entry that the database may have already. A replay may then differ from etcd, so a migration must refuse.
     pub(crate) doubtful_index: Option<u64>,
     /// The peer URLs of each member after the last entry.
@@ -126,7 +127,7 @@ pub struct EtcdMember {
 
 impl EtcdMember {
     /// Returns whether `member` is the directory of that name of an etcd.
-    pub fn exists(member: &Path) -> bool {
+    pub(crate) fn exists(member: &Path) -> bool {
         // etcd may have put its database into a directory of Quorate, whose data must stay.
         database::is_bbolt(&member.join("snap/db")) && !member.join("state.redb").exists()
     }
@@ -135,7 +136,7 @@ impl EtcdMember {
     ///
     /// # Errors
     /// [`EtcdError`], with the remedy.
-    pub fn read(member: &Path, wal_dir: &Path) -> Result<Self, EtcdError> {
+    pub(crate) fn read(member: &Path, wal_dir: &Path) -> Result<Self, EtcdError> {
         let (snap_dir, path) = (member.join("snap"), member.join("snap/db"));
         let lock = File::open(&path).map_err(EtcdError::io(&path))?;
         locked(rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive), &path)?;
@@ -211,7 +212,7 @@ impl EtcdMember {
     ///
     /// # Errors
     /// [`EtcdError::Running`].
-    pub fn check_not_awaited(&self) -> Result<(), EtcdError> {
+    pub(crate) fn check_not_awaited(&self) -> Result<(), EtcdError> {
         let list = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten();
         let id = |found: io::Result<std::fs::Metadata>| found.ok().map(|it| (it.dev(), it.ino()));
         let (own, database) = (std::fs::read_link("/proc/self").ok(), id(self.lock.metadata()));

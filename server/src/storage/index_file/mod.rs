@@ -36,15 +36,15 @@ mod tests;
 
 use increments::IncrementName;
 pub(crate) use increments::{IncrementBudget, Increments, load_increments};
-pub use read::{Expected, IndexFileReader, Loaded, RejectReason, Rejected, load_newest};
+pub(crate) use read::{Expected, IndexFileReader, Loaded, RejectReason, load_newest};
 pub(crate) use received::{ReceivedIndex, adopt};
 
 /// The maximum length of a chunk, in bytes. A chunk ends after the key that makes it long enough, and one key
 /// can be as long as a request.
-pub const CHUNK_BYTES_MAX: usize = 132 << 20;
+pub(crate) const CHUNK_BYTES_MAX: usize = 132 << 20;
 
 /// The default of [`FlusherOptions::index_file_interval_bytes`](super::flusher::FlusherOptions).
-pub const INDEX_FILE_INTERVAL_BYTES: u64 = 64 << 20;
+pub(crate) const INDEX_FILE_INTERVAL_BYTES: u64 = 64 << 20;
 
 /// The number of index files that are kept: the newest one may turn out to be damaged.
 const KEPT_FILES: usize = 2;
@@ -65,13 +65,13 @@ const PART_SUFFIX: &str = ".idx.part";
 
 /// The header of an index file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct IndexFileHead {
+pub(crate) struct IndexFileHead {
     /// The revision of the copied index. The state store has all rows up to this revision.
-    pub flushed_revision: i64,
-    pub compact_revision: i64,
+    pub(crate) flushed_revision: i64,
+    pub(crate) compact_revision: i64,
     /// The generation of the state store.
-    pub generation: u64,
-    pub cluster_id: u64,
+    pub(crate) generation: u64,
+    pub(crate) cluster_id: u64,
 }
 
 /// An I/O error of an index file or its folder.
@@ -82,7 +82,7 @@ pub struct IndexFileHead {
 #[error("cannot {action} {}: {source}", path.display())]
 pub struct IndexFileError {
     pub path: PathBuf,
-    pub action: &'static str,
+    pub(crate) action: &'static str,
     #[source]
     pub source: io::Error,
 }
@@ -90,11 +90,11 @@ pub struct IndexFileError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IndexFileReport {
     pub path: PathBuf,
-    pub bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 /// Writes an index file. Dropping an unfinished writer removes the file.
-pub struct IndexFileWriter {
+pub(crate) struct IndexFileWriter {
     fs: SharedFs,
     folder: PathBuf,
     path: PathBuf,
@@ -113,7 +113,11 @@ impl IndexFileWriter {
     ///
     /// # Errors
     /// If the file system fails.
-    pub fn begin(fs: SharedFs, folder: &Path, head: IndexFileHead) -> Result<Self, IndexFileError> {
+    pub(crate) fn begin(
+        fs: SharedFs,
+        folder: &Path,
+        head: IndexFileHead,
+    ) -> Result<Self, IndexFileError> {
         let path = folder.join(name(head.flushed_revision, head.generation));
         let part = part_path(folder, head.flushed_revision, head.generation);
         let created = || -> io::Result<Box<dyn File>> {
@@ -154,7 +158,7 @@ impl IndexFileWriter {
     ///
     /// # Panics
     /// If `data` is empty or longer than [`CHUNK_BYTES_MAX`].
-    pub fn chunk(&mut self, data: &[u8]) -> Result<(), IndexFileError> {
+    pub(crate) fn chunk(&mut self, data: &[u8]) -> Result<(), IndexFileError> {
         let bytes = data.len();
         assert!(
             bytes > 0 && bytes <= CHUNK_BYTES_MAX,
@@ -169,7 +173,7 @@ impl IndexFileWriter {
     ///
     /// # Errors
     /// If the file system fails.
-    pub fn finish(mut self) -> Result<IndexFileReport, IndexFileError> {
+    pub(crate) fn finish(mut self) -> Result<IndexFileReport, IndexFileError> {
         self.complete()?;
         self.fs.rename(&self.part, &self.path).map_err(failed(&self.part, "rename"))?;
         self.fs.sync_dir(&self.folder).map_err(failed(&self.folder, "sync"))?;

@@ -14,30 +14,30 @@ use crate::storage::fs::{File, OpenMode, SharedFs};
 
 /// The state store to which an index file must belong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Expected {
-    pub cluster_id: u64,
-    pub generation: u64,
+pub(crate) struct Expected {
+    pub(crate) cluster_id: u64,
+    pub(crate) generation: u64,
     /// The flushed revision of the store. A newer index would contain rows that the store lacks.
-    pub revision_max: i64,
+    pub(crate) revision_max: i64,
 }
 
-pub struct Loaded {
+pub(crate) struct Loaded {
     /// The newest usable file, with all checksums verified. If it is `None`, the start must read all rows.
-    pub reader: Option<IndexFileReader>,
+    pub(crate) reader: Option<IndexFileReader>,
     /// The files that cannot be used, for the log. They were removed, unless the disk failed to read them.
-    pub rejected: Vec<Rejected>,
+    pub(crate) rejected: Vec<Rejected>,
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {reason}", path.display())]
-pub struct Rejected {
-    pub path: PathBuf,
-    pub reason: RejectReason,
+pub(crate) struct Rejected {
+    pub(crate) path: PathBuf,
+    pub(crate) reason: RejectReason,
 }
 
 /// Why an index file cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum RejectReason {
+pub(crate) enum RejectReason {
     #[error("cannot read the file: {0}")]
     Io(io::Error),
     #[error("the file is shorter or longer than it should be, near byte {offset}")]
@@ -55,7 +55,7 @@ pub enum RejectReason {
 
 /// Returns the chunks of an index file in order. [`load_newest`] verified all of them, and reading verifies each
 /// chunk again.
-pub struct IndexFileReader {
+pub(crate) struct IndexFileReader {
     path: PathBuf,
     file: Box<dyn File>,
     head: IndexFileHead,
@@ -64,11 +64,11 @@ pub struct IndexFileReader {
 }
 
 impl IndexFileReader {
-    pub fn head(&self) -> IndexFileHead {
+    pub(crate) fn head(&self) -> IndexFileHead {
         self.head
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 }
@@ -93,7 +93,7 @@ impl Iterator for IndexFileReader {
 ///
 /// # Errors
 /// If the folder cannot be synced or read.
-pub fn load_newest(
+pub(crate) fn load_newest(
     fs: &SharedFs,
     folder: &Path,
     expected: Expected,

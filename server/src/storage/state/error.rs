@@ -32,7 +32,7 @@ pub enum Fault {
 
 impl Fault {
     /// Returns whether the content of the file cannot be used.
-    pub fn is_damage(&self) -> bool {
+    pub(crate) fn is_damage(&self) -> bool {
         matches!(self, Self::Damaged(_) | Self::Format(_))
     }
 
@@ -60,7 +60,7 @@ impl Fault {
     }
 
     /// Returns whether the file system is full.
-    pub fn is_storage_full(&self) -> bool {
+    pub(crate) fn is_storage_full(&self) -> bool {
         matches!(self, Self::Io(error) if is_storage_full(error))
     }
 }

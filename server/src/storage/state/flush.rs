@@ -21,7 +21,7 @@ const PREFETCHED_ROWS: usize = 128;
 /// The result of a flush.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FlushReport {
-    pub generation: u64,
+    pub(crate) generation: u64,
     /// The applied index of the store after the flush.
     pub applied_index: u64,
     /// The revision of the store after the flush. Readers see every row up to this revision.
@@ -31,16 +31,16 @@ pub struct FlushReport {
     /// The number of rows that the flush added.
     pub rows: u64,
     /// The length of all keys and values in the batch, in bytes.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// The number of bytes that the flush wrote to the file.
-    pub written_bytes: u64,
+    pub(crate) written_bytes: u64,
     /// The length of the file after the flush, in bytes.
-    pub file_bytes: u64,
+    pub(crate) file_bytes: u64,
 }
 
 /// The result of [`StateStore::step_flush`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FlushProgress {
+pub(crate) enum FlushProgress {
     /// Another step is needed.
     More,
     /// The batch is durable, and readers see it.
@@ -77,7 +77,7 @@ impl StateStore {
     /// # Errors
     /// [`FlushError::Refused`] if the batch does not follow the stored data. Nothing was written.
     /// [`FlushError::Failed`] if the store cannot be written. The process must end.
-    pub fn begin_flush(&mut self, batch: FlushBatch) -> Result<(), FlushError> {
+    pub(crate) fn begin_flush(&mut self, batch: FlushBatch) -> Result<(), FlushError> {
         if let Some(refusal) = self.refusal(&batch) {
             return Err(FlushError::Refused { path: self.path().to_owned(), refusal });
         }
@@ -114,7 +114,7 @@ impl StateStore {
     ///
     /// # Panics
     /// If no flush is running.
-    pub fn step_flush(&mut self, rows_max: usize) -> Result<FlushProgress, FlushError> {
+    pub(crate) fn step_flush(&mut self, rows_max: usize) -> Result<FlushProgress, FlushError> {
         let _scope = panics::enter(&self.shared.path);
         let running = self.running.take().expect("begin_flush comes before its steps");
         panics::catching(|| self.continue_flush(running, rows_max)).map_err(|error| match error {

@@ -63,23 +63,25 @@ use crate::storage::paced::Pacer;
 
 pub(crate) use self::error::may_be_bad_sector;
 pub use self::error::{Fault, FlushError, OpenError, Refusal, RewriteError};
-pub use self::flush::{FlushProgress, FlushReport};
+pub(crate) use self::flush::FlushProgress;
+pub use self::flush::FlushReport;
 pub(crate) use self::peek::{peek_applied_index, peek_tables, verify_pages};
-pub use self::readable::ReadableRows;
-pub use self::reader::StoreReader;
+pub(crate) use self::readable::ReadableRows;
+pub(crate) use self::reader::StoreReader;
 pub use self::rewrite::{Rewrite, RewriteProgress, RewriteReport};
 pub(crate) use self::row_forms::Encoder;
 pub use self::row_forms::{Compression, SentRow};
 pub(crate) use self::scrub::Reading;
 pub(crate) use self::seal::RowSum;
-pub use self::tables::{Identity, check_count};
+pub use self::tables::Identity;
+pub(crate) use self::tables::check_count;
 pub use self::transfer::{
-    ReceiveError, SentForms, SentPart, StateHead, StatePart, StateReceiver, StateSource, install,
-    remove_received,
+    ReceiveError, SentForms, SentPart, StateHead, StatePart, StateReceiver, StateSource,
 };
+pub(crate) use self::transfer::{install, remove_received};
 
 /// The minimum unused space that makes a rewrite worth its cost, in bytes.
-pub const REWRITE_FREE_BYTES_MIN: u64 = 256 << 20;
+pub(crate) const REWRITE_FREE_BYTES_MIN: u64 = 256 << 20;
 
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
@@ -98,7 +100,7 @@ pub struct StoreOptions {
 pub struct Opened {
     pub store: StateStore,
     /// All records of the small tables.
-    pub tables: Vec<TableRow>,
+    pub(crate) tables: Vec<TableRow>,
     /// The number of rows that the file claims. A caller that reads all rows must find the same number.
     pub rows: u64,
     /// The index of the last entry whose effects are in the store, or 0 in a new store.
@@ -106,7 +108,7 @@ pub struct Opened {
     /// The revision of the store, or 1 in a new store.
     pub revision: i64,
     /// The generation of the store. A snapshot from another member creates a new generation.
-    pub generation: u64,
+    pub(crate) generation: u64,
     /// Whether redb had to read the whole file in order to repair it. This is not needed after a crash.
     #[cfg_attr(
         not(test),
@@ -117,16 +119,16 @@ pub struct Opened {
 
 /// The disk space of a state store, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StoreSpace {
+pub(crate) struct StoreSpace {
     /// The length of the file.
-    pub file_bytes: u64,
+    pub(crate) file_bytes: u64,
     /// The occupied disk space: the length of the file without the parts that were never written. Everything
     /// from before the last start counts as written.
-    pub disk_bytes: u64,
+    pub(crate) disk_bytes: u64,
     /// The estimated space of the live rows.
-    pub live_bytes: u64,
+    pub(crate) live_bytes: u64,
     /// The estimated space that a rewrite would free.
-    pub free_bytes: u64,
+    pub(crate) free_bytes: u64,
 }
 
 /// The state store, as its only writer sees it.
@@ -151,7 +153,7 @@ pub struct StateStore {
 
 impl StateStore {
     /// Returns a reader, which may be used on any thread.
-    pub fn reader(&self) -> StoreReader {
+    pub(crate) fn reader(&self) -> StoreReader {
         StoreReader::new(self.shared.clone())
     }
 
@@ -174,7 +176,7 @@ impl StateStore {
         self.header.revision
     }
 
-    pub fn generation(&self) -> u64 {
+    pub(crate) fn generation(&self) -> u64 {
         self.header.generation
     }
 
@@ -207,7 +209,7 @@ impl StateStore {
     }
 
     /// Returns whether the file may have compressed rows, so that release 0.7 refuses it.
-    pub fn is_compressed(&self) -> bool {
+    pub(crate) fn is_compressed(&self) -> bool {
         self.header.is_compressed
     }
 
@@ -242,7 +244,7 @@ impl StateStore {
     ///
     /// The space of the live rows is computed from their lengths, and scaled by the density after the last
     /// rewrite. Without this scale, a wrong estimate could cause one rewrite after the other.
-    pub fn space(&self) -> StoreSpace {
+    pub(crate) fn space(&self) -> StoreSpace {
         let live_bytes = self.header.live_bytes_scaled();
         let disk_bytes = self.meter.disk_bytes();
         StoreSpace {
@@ -297,7 +299,7 @@ impl StateStore {
 impl StoreSpace {
     /// Returns whether a rewrite is worth its cost. The unused space must be more than
     /// [`REWRITE_FREE_BYTES_MIN`], and more than half of the occupied space.
-    pub fn is_worth_a_rewrite(&self) -> bool {
+    pub(crate) fn is_worth_a_rewrite(&self) -> bool {
         self.free_bytes > REWRITE_FREE_BYTES_MIN && self.free_bytes > self.disk_bytes / 2
     }
 }

@@ -94,7 +94,7 @@ fn readable_records(
 /// The rows of a damaged store. Scans leave out the rows that cannot be read, and remember them.
 ///
 /// An unfinished scan keeps its read transaction. Drop this value before further flushes, or they cannot reuse freed pages.
-pub struct ReadableRows {
+pub(crate) struct ReadableRows {
     /// The previous scan, and the revision at which it continues.
     paused: Mutex<Option<(Revision, Scan)>>,
     reader: StoreReader,
@@ -118,7 +118,7 @@ impl ReadableRows {
     }
 
     /// Returns the revision of each row that a scan has left out, and its key if that can be read.
-    pub fn lost(&self) -> BTreeMap<Revision, Option<Bytes>> {
+    pub(crate) fn lost(&self) -> BTreeMap<Revision, Option<Bytes>> {
         self.lost.lock().clone()
     }
 

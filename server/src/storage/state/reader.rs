@@ -127,7 +127,7 @@ impl Deref for InUse {
 
 /// Reads flushed rows. Clones use the same file.
 #[derive(Clone)]
-pub struct StoreReader {
+pub(crate) struct StoreReader {
     shared: Arc<Shared>,
 }
 

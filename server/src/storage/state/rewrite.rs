@@ -55,9 +55,9 @@ pub struct RewriteReport {
     /// The number of rows in the store.
     pub rows: u64,
     /// The length of the old file, in bytes.
-    pub file_bytes_before: u64,
+    pub(crate) file_bytes_before: u64,
     /// The length of the new file, in bytes.
-    pub file_bytes: u64,
+    pub(crate) file_bytes: u64,
 }
 
 /// A rewrite between two steps. Dropping it removes the copy.

@@ -473,7 +473,7 @@ pub(super) fn visit_table(
 ///
 /// # Errors
 /// [`Fault::Damaged`] if the numbers differ.
-pub fn check_count(what: &str, found: u64, claimed: u64) -> Result<(), Fault> {
+pub(crate) fn check_count(what: &str, found: u64, claimed: u64) -> Result<(), Fault> {
     if found == claimed {
         return Ok(());
     }

@@ -68,7 +68,7 @@ pub struct StateHead {
     /// The revision after that entry.
     pub revision: i64,
     /// About the size of the state in bytes.
-    pub size_bytes: u64,
+    pub(crate) size_bytes: u64,
 }
 
 impl StateHead {
@@ -248,7 +248,7 @@ impl StateReceiver {
     ///
     /// # Errors
     /// `NoSpace` if free space is low, or if the state would make it low without compression. `Failed` if the disk fails.
-    pub fn create(
+    pub(crate) fn create(
         fs: SharedFs,
         dir: &Path,
         identity: Identity,
@@ -392,7 +392,7 @@ fn complete_path(dir: &Path, index: u64) -> PathBuf {
 ///
 /// # Errors
 /// If the disk fails. The next start may try again.
-pub fn install(fs: &SharedFs, dir: &Path, index: u64, state: &Path) -> Result<bool, Fault> {
+pub(crate) fn install(fs: &SharedFs, dir: &Path, index: u64, state: &Path) -> Result<bool, Fault> {
     let received = complete_path(dir, index);
     if !fs.exists(&received)? {
         return Ok(false);
@@ -407,7 +407,7 @@ pub fn install(fs: &SharedFs, dir: &Path, index: u64, state: &Path) -> Result<bo
 ///
 /// # Errors
 /// If the disk fails.
-pub fn remove_received(fs: &SharedFs, dir: &Path) -> Result<(), Fault> {
+pub(crate) fn remove_received(fs: &SharedFs, dir: &Path) -> Result<(), Fault> {
     for name in fs.read_dir(dir)? {
         if name.extension().is_some_and(|end| end == "redb" || end == "part") {
             fs.remove_file(&dir.join(name))?;

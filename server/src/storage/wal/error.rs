@@ -70,7 +70,7 @@ pub enum WalError {
 
 impl WalError {
     /// Returns whether the file system is full.
-    pub fn is_storage_full(&self) -> bool {
+    pub(crate) fn is_storage_full(&self) -> bool {
         matches!(self, Self::Io { error, .. } if is_storage_full(error))
     }
 

@@ -29,7 +29,7 @@ const BATCH_BYTES: u64 = 2 << 20;
 const EXCERPT_BYTES_MAX: u64 = 1 << 30;
 
 /// The segments that may have the entries after an index, as far as they were written at one moment.
-pub struct Excerpt {
+pub(crate) struct Excerpt {
     fs: SharedFs,
     /// Not empty. The sequence numbers are consecutive.
     segments: Vec<Segment>,
@@ -41,7 +41,7 @@ pub struct Excerpt {
 }
 
 /// The progress of consecutive reads from one log. It holds no entries and no open file.
-pub struct Cursor {
+pub(crate) struct Cursor {
     /// The terms of the entries up to `committed_index`.
     terms: Replay,
     committed_index: u64,
@@ -94,7 +94,7 @@ impl Excerpt {
     ///
     /// # Errors
     /// A segment cannot be read. The log itself still works.
-    pub fn read(&self, cursor: &mut Option<Cursor>) -> Result<Option<GapEntries>, WalError> {
+    pub(crate) fn read(&self, cursor: &mut Option<Cursor>) -> Result<Option<GapEntries>, WalError> {
         let read = self.read_with(cursor);
         // The oldest segment is released first.
         let is_released = || self.fs.exists(&self.segments[0].path).is_ok_and(|exists| !exists);
@@ -102,7 +102,7 @@ impl Excerpt {
     }
 
     /// Returns whether [`Excerpt::read`] can continue at `cursor`.
-    pub fn continues(&self, cursor: &Cursor) -> bool {
+    pub(crate) fn continues(&self, cursor: &Cursor) -> bool {
         self.after < cursor.committed_index && cursor.terms.term_at(self.after).is_some()
     }
 

@@ -54,13 +54,13 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 pub use self::error::WalError;
-pub use self::excerpt::{Cursor, Excerpt};
-pub use self::record::ENTRY_DATA_BYTES_MAX;
+pub(crate) use self::excerpt::{Cursor, Excerpt};
+pub(crate) use self::record::ENTRY_DATA_BYTES_MAX;
 use self::record::Encoder;
 #[cfg(feature = "simulation")]
 pub use self::segment::ALWAYS_ALLOCATES;
 pub(in crate::storage) use self::segment::is_log_file;
-pub use self::segment::{Preparation, Spare};
+pub(crate) use self::segment::{Preparation, Spare};
 use self::segment::{Segment, Spares};
 use self::tail::Tail;
 use crate::logic::consensus::{ConfState, Entry, HardState};
@@ -125,7 +125,7 @@ pub struct WalContents {
     pub entries: Vec<Entry>,
     /// The offset of an incomplete record at the end of the last segment. A crash interrupted the write, so the
     /// record was never acknowledged.
-    pub torn_at: Option<u64>,
+    pub(crate) torn_at: Option<u64>,
 }
 
 /// The readable part of a log that may be damaged.
@@ -307,7 +307,7 @@ impl Wal {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn remove_prepared(fs: &SharedFs, dir: &Path) -> Result<(), WalError> {
+    pub(crate) fn remove_prepared(fs: &SharedFs, dir: &Path) -> Result<(), WalError> {
         segment::remove_prepared(fs, dir)
     }
 
@@ -403,7 +403,7 @@ impl Wal {
     ///
     /// # Errors
     /// The errors of [`Wal::append`].
-    pub fn append_snapshot(
+    pub(crate) fn append_snapshot(
         &mut self,
         position: Position,
         conf_state: &ConfState,
@@ -445,12 +445,12 @@ impl Wal {
     ///
     /// If no segment is ready when [`Wal::append`] needs one, that call prepares it, and takes longer. So the
     /// caller should ask for this work after it opened the log, and after each batch.
-    pub fn preparation(&mut self) -> Option<Preparation> {
+    pub(crate) fn preparation(&mut self) -> Option<Preparation> {
         self.spares.preparation(&self.fs, &self.dir)
     }
 
     /// Takes the result of [`Preparation::run`]. `None` means that it failed, and allows another attempt.
-    pub fn adopt(&mut self, spare: Option<Spare>) {
+    pub(crate) fn adopt(&mut self, spare: Option<Spare>) {
         self.spares.adopt(spare);
     }
 
@@ -462,7 +462,7 @@ impl Wal {
     ///
     /// # Errors
     /// The process must end, because the log accepts no further call.
-    pub fn release(&mut self, upto_index: u64, count_max: usize) -> Result<bool, WalError> {
+    pub(crate) fn release(&mut self, upto_index: u64, count_max: usize) -> Result<bool, WalError> {
         self.guarded(|wal| {
             let needed = wal.segments.iter().rposition(|segment| segment.index <= upto_index);
             let Some(unneeded @ 1..) = needed else { return Ok(false) };
@@ -510,7 +510,7 @@ impl Wal {
     }
 
     /// Returns the length of new segments, in bytes.
-    pub fn segment_bytes(&self) -> u64 {
+    pub(crate) fn segment_bytes(&self) -> u64 {
         self.spares.bytes()
     }
 

@@ -33,7 +33,7 @@ pub(super) const RECORD_BYTES_MAX: u64 = 256 << 20;
 /// the fields of two messages.
 pub(super) const ENTRY_OVERHEAD_MAX: u64 = 8 + 7 + (2 + 6 + 6) + (2 + 11 + 11 + 6);
 /// The maximum length of the data of an entry, in bytes.
-pub const ENTRY_DATA_BYTES_MAX: u64 = RECORD_BYTES_MAX - ENTRY_OVERHEAD_MAX;
+pub(crate) const ENTRY_DATA_BYTES_MAX: u64 = RECORD_BYTES_MAX - ENTRY_OVERHEAD_MAX;
 /// The maximum length of a record with a hard state, in bytes.
 pub(super) const HARD_STATE_BYTES_MAX: u64 = 8 + 7 + (2 + 6 + 6) + 33;
 /// The possible lengths of a sync marker: two tags, the type, a 32-bit varint, and the stamp with its tag and

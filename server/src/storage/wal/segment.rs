@@ -115,7 +115,7 @@ pub(super) fn remove_prepared(fs: &SharedFs, dir: &Path) -> Result<(), WalError>
 
 /// The work that prepares the next segment. It may run on another thread while the log is written.
 #[must_use = "run it and hand the result to Wal::adopt"]
-pub struct Preparation {
+pub(crate) struct Preparation {
     fs: SharedFs,
     path: PathBuf,
     bytes: u64,
@@ -126,7 +126,7 @@ pub struct Preparation {
 }
 
 impl Preparation {
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
@@ -140,7 +140,7 @@ impl Preparation {
     /// # Errors
     /// If the disk fails, or if free space is low, because the state store needs the rest. The log itself still
     /// works.
-    pub fn run(self) -> Result<Spare, WalError> {
+    pub(crate) fn run(self) -> Result<Spare, WalError> {
         let (path, dir) = (&self.path, parent(&self.path));
         let space = self.fs.free_space(dir).map_err(WalError::io("measure free space in", dir))?;
         if space.is_low() && !self.is_reused {
@@ -197,7 +197,7 @@ pub(super) fn write_zeros(file: &dyn File, from: u64, to: u64) -> io::Result<()>
 }
 
 /// A file of zeros that can become the next segment.
-pub struct Spare {
+pub(crate) struct Spare {
     pub(super) file: Box<dyn File>,
     pub(super) path: PathBuf,
     pub(super) bytes: u64,

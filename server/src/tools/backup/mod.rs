@@ -107,11 +107,10 @@ mod salvage;
 pub mod simulation;
 pub(crate) mod survey;
 
-pub(crate) use migrate::{Forecast, Goal, convert, used_bytes};
-pub use migrate::{MigrateError, Migration};
-pub use restore::{BackupRestoreError, Restored};
+pub use migrate::MigrateError;
+pub(crate) use migrate::{Forecast, Goal, Migration, convert, used_bytes};
+pub use restore::BackupRestoreError;
 pub(crate) use restore::{
-    RestoreOptions, check_empty, restore_image, restore_nothing, saved_revision,
+    RestoreOptions, Restored, check_empty, restore_image, restore_nothing, saved_revision,
 };
-pub(crate) use salvage::last_entry;
-pub use salvage::{Salvaged, salvage};
+pub(crate) use salvage::{last_entry, salvage};

@@ -74,10 +74,10 @@ impl RestoreOptions {
 
 /// The result of a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Restored {
+pub(crate) struct Restored {
     /// The revision of the new cluster.
-    pub revision: i64,
-    pub rows: u64,
+    pub(crate) revision: i64,
+    pub(crate) rows: u64,
 }
 
 /// Why a backup was not restored. The next attempt begins again.

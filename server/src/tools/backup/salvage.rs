@@ -32,15 +32,15 @@ const USERS_LOST_NOTE: &str = "The users may be lost, and a restored cluster wou
                                refuses this snapshot without --accept-lost-users";
 
 /// The readable keys of a stopped member.
-pub struct Salvaged {
-    pub backup: Backup,
+pub(crate) struct Salvaged {
+    pub(crate) backup: Backup,
     rows: Arc<ReadableRows>,
     /// A sentence about each loss in the state store, besides [`Salvaged::lost_rows`].
-    pub losses: Vec<String>,
+    pub(crate) losses: Vec<String>,
     /// Why later changes are missing that only the log had.
-    pub log_failure: Option<String>,
+    pub(crate) log_failure: Option<String>,
     /// The last entries of the log that the member did not know to be committed. Their changes are in the backup.
-    pub uncertain_entries: u64,
+    pub(crate) uncertain_entries: u64,
     /// `rows` can be read as long as the store is open.
     _store: StateStore,
     /// Keeps the data directory locked.
@@ -49,7 +49,7 @@ pub struct Salvaged {
 
 impl Salvaged {
     /// Returns the revision of each row that cannot be read, and its key if that can be read.
-    pub fn lost_rows(&self) -> BTreeMap<Revision, Option<Bytes>> {
+    pub(crate) fn lost_rows(&self) -> BTreeMap<Revision, Option<Bytes>> {
         self.rows.lost()
     }
 
@@ -73,7 +73,7 @@ impl Salvaged {
 ///
 /// # Errors
 /// [`RecoverError`] if a process uses the directory, or if nothing can be read.
-pub fn salvage(
+pub(crate) fn salvage(
     fs: &SharedFs,
     data_dir: &Path,
     wal_dir: Option<&Path>,

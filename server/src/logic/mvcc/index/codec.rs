@@ -27,7 +27,7 @@ const SHARED_MAX: usize = u8::MAX as usize;
 
 /// The reason why a chunk or a row does not fit into the index. The caller discards the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum IndexChunkError {
+pub(crate) enum IndexChunkError {
     #[error("the chunk ends within a record")]
     Truncated,
     /// A number has more than 64 bits, or is outside the range of its field.

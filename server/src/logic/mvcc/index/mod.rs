@@ -40,7 +40,7 @@ use std::ops::{Bound, ControlFlow, RangeInclusive};
 
 use bytes::Bytes;
 
-pub use self::codec::IndexChunkError;
+pub(crate) use self::codec::IndexChunkError;
 pub(crate) use self::entry::RowSize;
 use self::entry::{Compacted, Entry, RowMeta};
 pub(crate) use self::footprint::Footprint;

@@ -190,7 +190,7 @@ impl View {
 
 impl View {
     /// Starts the hash of the oldest compaction up to `last` that has neither begun nor a hash. The compaction waits for it.
-    pub fn hash_compaction(self: &Arc<Self>, last: i64) -> Option<HashRead> {
+    pub(crate) fn hash_compaction(self: &Arc<Self>, last: i64) -> Option<HashRead> {
         let next = {
             let (key_space, kept) = (self.read(), self.hashes.lock());
             let is_kept = |revision| kept.iter().any(|kept| kept.hash_revision == revision);
@@ -227,7 +227,7 @@ impl View {
     }
 
     /// Keeps the hash of a compaction that begins after this call.
-    pub fn keep_hash(&self, hash: HashResult) {
+    pub(crate) fn keep_hash(&self, hash: HashResult) {
         let mut hashes = self.hashes.lock();
         if hashes.len() == HASHES_MAX {
             hashes.pop_front();

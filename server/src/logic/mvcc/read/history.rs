@@ -31,11 +31,11 @@ pub struct RecentRows {
     /// Whether the window has every row from the given revision on. If not, no row was read.
     pub is_held: bool,
     /// The main revision up to which the state store has every row.
-    pub floor: i64,
+    pub(crate) floor: i64,
     /// The current revision.
     pub current: i64,
     /// Whether there are more rows than were read.
-    pub has_more: bool,
+    pub(crate) has_more: bool,
 }
 
 /// Some rows in revision order.
@@ -186,7 +186,7 @@ impl History {
     }
 
     /// Returns about the size of the rows in bytes.
-    pub fn size_bytes(&self) -> u64 {
+    pub(crate) fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
 

@@ -11,7 +11,7 @@ use crate::logic::mvcc::KeySpace;
 
 /// The longest times so far. They stay zero without a clock, as in the simulator.
 #[derive(Default)]
-pub struct LockTimes {
+pub(crate) struct LockTimes {
     clock: OnceLock<Box<dyn Fn() -> Duration + Send + Sync>>,
     wait_ns_max: AtomicU64,
     hold_ns_max: AtomicU64,
@@ -19,15 +19,15 @@ pub struct LockTimes {
 
 impl LockTimes {
     /// Starts to measure with a monotonic clock. Only the first call has an effect.
-    pub fn start(&self, clock: impl Fn() -> Duration + Send + Sync + 'static) {
+    pub(crate) fn start(&self, clock: impl Fn() -> Duration + Send + Sync + 'static) {
         self.clock.get_or_init(|| Box::new(clock));
     }
 
-    pub fn wait_max(&self) -> Duration {
+    pub(crate) fn wait_max(&self) -> Duration {
         Duration::from_nanos(self.wait_ns_max.load(Relaxed))
     }
 
-    pub fn hold_max(&self) -> Duration {
+    pub(crate) fn hold_max(&self) -> Duration {
         Duration::from_nanos(self.hold_ns_max.load(Relaxed))
     }
 

@@ -44,7 +44,8 @@ pub(super) use hash::HASHES_MAX;
 pub use hash::{HashRead, HashResult};
 pub(crate) use history::SizesRead;
 pub use history::{History, HistoryRead, RecentRows};
-pub use lock_times::{LockTimes, WriteGuard};
+pub(crate) use lock_times::LockTimes;
+pub use lock_times::WriteGuard;
 pub(crate) use pins::CompactionWait;
 pub use pins::{PIN_MS_MAX, Pin};
 pub use point::LatestRow;
@@ -54,12 +55,12 @@ pub(crate) use usage::UsageRead;
 
 /// The keys or rows that one step examines under the lock. Unit tests have few, so that a few dozen keys make
 /// a read of many steps.
-pub const STEP_KEYS_MAX: usize = if cfg!(test) { 7 } else { 1000 };
+pub(crate) const STEP_KEYS_MAX: usize = if cfg!(test) { 7 } else { 1000 };
 
 /// The bytes of rows at which one step ends. One row may be larger.
 ///
 /// The step copies these rows from the state store in one call, on a thread that serves other clients too.
-pub const STEP_BYTES_MAX: usize = if cfg!(test) { 100 } else { 1 << 20 };
+pub(crate) const STEP_BYTES_MAX: usize = if cfg!(test) { 100 } else { 1 << 20 };
 
 /// Ranges and compares end their steps earlier, because other clients wait for the end of a step.
 pub(crate) const CLIENT_STEP_BYTES_MAX: usize = if cfg!(test) { STEP_BYTES_MAX } else { 256 << 10 };
@@ -103,7 +104,7 @@ impl From<MvccError> for ReadError {
 
 /// For the owner thread.
 impl View {
-    pub fn new(key_space: KeySpace) -> Arc<Self> {
+    pub(crate) fn new(key_space: KeySpace) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             bounds: key_space.bounds(),
@@ -123,20 +124,20 @@ impl View {
         self.lock_times.write(&self.key_space)
     }
 
-    pub fn lock_times(&self) -> &LockTimes {
+    pub(crate) fn lock_times(&self) -> &LockTimes {
         &self.lock_times
     }
 
     /// Takes the contents of the next flush, as [`KeySpace::take_unflushed`]. Releases the lock after each
     /// step.
-    pub fn take_unflushed(&self, deletions_max: usize) -> Unflushed {
+    pub(crate) fn take_unflushed(&self, deletions_max: usize) -> Unflushed {
         let mut unflushed = Unflushed::default();
         while self.write().take_some(self.step_keys(), deletions_max, &mut unflushed) {}
         unflushed
     }
 
     /// Records a durable flush, as [`KeySpace::flushed`]. Releases the lock after each step.
-    pub fn flushed(&self, revision: i64, deleted: &[RowKey]) {
+    pub(crate) fn flushed(&self, revision: i64, deleted: &[RowKey]) {
         self.write().flushed(revision, &[]);
         for deletions in deleted.chunks(self.step_keys()) {
             self.write().deleted(deletions.len());
@@ -144,25 +145,25 @@ impl View {
     }
 
     /// Returns whether [`View::evict`] has something to do.
-    pub fn is_evictable(&self) -> bool {
+    pub(crate) fn is_evictable(&self) -> bool {
         self.read().is_evictable()
     }
 
     /// Evicts some rows from the recent window.
-    pub fn evict(&self) {
+    pub(crate) fn evict(&self) {
         let evicted = self.write().evict(self.step_keys());
         // The lock is released here. Freeing the rows may take long.
         drop(evicted);
     }
 
     /// Returns whether a compaction has work left in the index, and no pin holds it back.
-    pub fn compaction_runnable(&self) -> bool {
+    pub(crate) fn compaction_runnable(&self) -> bool {
         let key_space = self.read();
         key_space.compaction_runnable(self.pins.oldest())
     }
 
     /// Returns the oldest pinned revision, for [`KeySpace::compact_step`].
-    pub fn oldest_pin(&self) -> Option<i64> {
+    pub(crate) fn oldest_pin(&self) -> Option<i64> {
         self.pins.oldest()
     }
 
@@ -214,13 +215,13 @@ impl View {
     }
 
     /// Ends the reads of clients that delay a compaction, at once.
-    pub fn expire_clients(&self) {
+    pub(crate) fn expire_clients(&self) {
         self.pins.expire_clients(self.compact_revision());
     }
 
     /// Returns the names of the clients whose reads have expired since the last call, and that delayed a compaction.
     /// It goes on without them.
-    pub fn take_stalled_clients(&self) -> Vec<String> {
+    pub(crate) fn take_stalled_clients(&self) -> Vec<String> {
         let compact_revision = self.compact_revision();
         self.pins.take_stalled(compact_revision)
     }
@@ -273,24 +274,24 @@ impl View {
         self.read().sizes()
     }
 
-    pub fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> Counts {
         self.read().counts()
     }
 
-    pub fn key_count(&self) -> u64 {
+    pub(crate) fn key_count(&self) -> u64 {
         self.read().key_count()
     }
 
-    pub fn unflushed_bytes(&self) -> u64 {
+    pub(crate) fn unflushed_bytes(&self) -> u64 {
         self.read().unflushed_bytes()
     }
 
     /// Returns whether the recent window has every row, so that no read needs the state store.
-    pub fn holds_all_rows(&self) -> bool {
+    pub(crate) fn holds_all_rows(&self) -> bool {
         self.read().window_floor() <= 1
     }
 
-    pub fn bounds(&self) -> Bounds {
+    pub(crate) fn bounds(&self) -> Bounds {
         self.bounds
     }
 }
@@ -301,7 +302,7 @@ impl View {
     ///
     /// # Errors
     /// `Compacted` below the compact revision, `FutureRevision` above the current revision.
-    pub fn pin(self: &Arc<Self>, revision: i64) -> Result<Pin, ReadError> {
+    pub(crate) fn pin(self: &Arc<Self>, revision: i64) -> Result<Pin, ReadError> {
         // The lock keeps a compaction from being scheduled between the check and the pin.
         let key_space = self.read();
         let revision = key_space.check_readable(revision)?;
@@ -313,7 +314,7 @@ impl View {
     ///
     /// # Errors
     /// As [`View::pin`].
-    pub fn pin_for_stream(self: &Arc<Self>, revision: i64) -> Result<Pin, ReadError> {
+    pub(crate) fn pin_for_stream(self: &Arc<Self>, revision: i64) -> Result<Pin, ReadError> {
         let key_space = self.read();
         let revision = key_space.check_readable(revision)?;
         let ms_max = pins::client_read_ms_max(key_space.sizes().total_bytes);

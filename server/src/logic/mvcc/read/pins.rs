@@ -382,7 +382,7 @@ impl Pin {
     }
 
     /// Returns whether the pin has not expired.
-    pub fn is_valid(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         let registered = self.view.pins.0.lock();
         registered.pins.contains_key(&(self.revision(), self.id))
     }

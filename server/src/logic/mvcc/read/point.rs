@@ -41,7 +41,7 @@ impl View {
     ///
     /// # Errors
     /// `Compacted` if `pin` expired. `Rows` if the state store cannot be read.
-    pub fn stored(
+    pub(crate) fn stored(
         &self,
         revisions: &[Revision],
         pin: &Pin,

@@ -29,7 +29,7 @@ use crate::logic::mvcc::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RangeSummary {
     /// The number of keys in the range, regardless of limit and revision bounds.
-    pub count: i64,
+    pub(crate) count: i64,
     /// Whether the limit left out keys.
     pub more: bool,
 }
@@ -140,7 +140,7 @@ impl RangeRead {
     }
 
     /// Returns whether the next step reads rows, and not only the index.
-    pub fn reads_rows(&self) -> bool {
+    pub(crate) fn reads_rows(&self) -> bool {
         match &self.phase {
             Phase::Sort(sorted) => sorted.is_by_value(),
             Phase::InOrder | Phase::Reply { .. } => !is_from_index(&self.query),

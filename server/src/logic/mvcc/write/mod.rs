@@ -45,7 +45,7 @@ impl KeySpace {
     }
 
     /// Deletes all keys of a range. The revision stays the same if there are none.
-    pub fn delete_range(&mut self, request: &DeleteRange) -> Applied {
+    pub(crate) fn delete_range(&mut self, request: &DeleteRange) -> Applied {
         let mut change = self.begin();
         let outcome = change.delete_range(request);
         Applied { revision: change.finish(), outcome }

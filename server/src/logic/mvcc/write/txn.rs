@@ -34,7 +34,7 @@ impl KeySpace {
     ///
     /// # Errors
     /// As [`KeySpace::put`].
-    pub fn txn(
+    pub(crate) fn txn(
         &mut self,
         txn: &Txn,
         lease_known: &dyn Fn(i64) -> bool,

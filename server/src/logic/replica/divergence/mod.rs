@@ -38,7 +38,7 @@ use crate::logic::consensus::{self, Entry, Message, MessageKind};
 use crate::logic::mvcc::{Digest, stable_hash};
 use crate::logic::state_machine::{Lineage, LineageRecord, StateCopy, TableRow, internal};
 
-pub use self::vote::{CompactionHash, Difference, DigestReport};
+pub(crate) use self::vote::{CompactionHash, Difference, DigestReport};
 
 /// The evidence that a member compares with its peers. The Raft log is compared unless the check is off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,19 +53,19 @@ pub enum DivergenceCheck {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DigestQuestion {
     /// The caller has the sums up to `after_index` of this process. Any other process sends all of its sums.
-    pub boot_id: u64,
-    pub after_index: u64,
+    pub(crate) boot_id: u64,
+    pub(crate) after_index: u64,
 }
 
 /// The facts that the peer connections and the metrics need.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DivergenceStatus {
+pub(crate) struct DivergenceStatus {
     /// The question for each peer with which something is left to compare.
-    pub questions: BTreeMap<u64, DigestQuestion>,
+    pub(crate) questions: BTreeMap<u64, DigestQuestion>,
     /// The connected peers that have differed from this member.
-    pub differing_peers: Vec<u64>,
+    pub(crate) differing_peers: Vec<u64>,
     /// Set while the state is a copy that some voter has not confirmed.
-    pub copy_check: Option<CopyCheck>,
+    pub(crate) copy_check: Option<CopyCheck>,
 }
 
 /// The comparisons of a copied state that are possible now.

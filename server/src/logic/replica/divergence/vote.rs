@@ -32,17 +32,17 @@ pub enum Difference {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DigestReport {
     /// Random, drawn at each start.
-    pub boot_id: u64,
+    pub(crate) boot_id: u64,
     /// The sums of the digests from the start of the process, by the index of their last entry.
     pub sums: BTreeMap<u64, u64>,
     pub compactions: Vec<CompactionHash>,
     /// The member will compute no further hash up to this compaction.
-    pub finished_compaction: i64,
-    pub lineage: Option<Lineage>,
+    pub(crate) finished_compaction: i64,
+    pub(crate) lineage: Option<Lineage>,
     pub voters: Vec<u64>,
     /// Empty, unless the state is a copy that some voter has not compared with its own. Then it has the donor, and the
     /// members that had the same keys.
-    pub copy_confirmed_by: Vec<u64>,
+    pub(crate) copy_confirmed_by: Vec<u64>,
 }
 
 /// The hash of the keys at a compaction, which also depends on the compaction before.

@@ -22,17 +22,17 @@ use health::{Probe, Query};
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 
 /// A page with its status and headers.
-pub type Page = Response<String>;
+pub(crate) type Page = Response<String>;
 
 /// The pages that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PageSet {
+pub(crate) enum PageSet {
     All,
     HealthAndMetrics,
 }
 
 /// The status pages of a recovered member.
-pub struct StatusPages {
+pub(crate) struct StatusPages {
     handle: Handle,
     metrics: Arc<Metrics>,
     apply_level: u32,
@@ -55,7 +55,7 @@ enum Route<'a> {
 impl StatusPages {
     /// Returns the pages of the member behind `handle`. The member is unhealthy while a sync of the log takes
     /// longer than `log_sync_max`.
-    pub fn new(
+    pub(crate) fn new(
         handle: Handle,
         metrics: Arc<Metrics>,
         apply_level: u32,
@@ -64,7 +64,7 @@ impl StatusPages {
         Self { handle, metrics, apply_level, log_sync_max, rendered: Mutex::default() }
     }
 
-    pub async fn answer(&self, method: &Method, uri: &Uri, set: PageSet) -> Page {
+    pub(crate) async fn answer(&self, method: &Method, uri: &Uri, set: PageSet) -> Page {
         let Some(route) = route(uri.path(), set) else { return not_found() };
         let query = Query::parse(uri.query().unwrap_or_default());
         match route {
@@ -117,7 +117,7 @@ impl StatusPages {
 }
 
 /// Returns the page of a member that has not recovered yet: alive, but not ready.
-pub fn page_while_starting(path: &str, progress: &Progress) -> Page {
+pub(crate) fn page_while_starting(path: &str, progress: &Progress) -> Page {
     let Some(reason) = progress.wait_reason() else {
         return page_while_loading(path, progress.rows());
     };

@@ -174,7 +174,7 @@ impl Handle {
     ///
     /// # Errors
     /// [`RequestError`]. The caller may try again.
-    pub async fn time_to_live(
+    pub(crate) async fn time_to_live(
         &self,
         lease: i64,
         with_keys: bool,
@@ -222,7 +222,7 @@ impl Handle {
     ///
     /// # Errors
     /// [`RequestError`]: the caller may try again. The inner error is the refusal for the client.
-    pub async fn check_leases(
+    pub(crate) async fn check_leases(
         &self,
         author: &Author,
         access: Access,
@@ -240,7 +240,7 @@ impl Handle {
     }
 
     /// Returns a random positive ID for a new lease.
-    pub fn new_lease_id(&self) -> i64 {
+    pub(crate) fn new_lease_id(&self) -> i64 {
         loop {
             let id = scatter(self.shared.next_id.fetch_add(1, Ordering::Relaxed)) >> 1;
             if let Some(id) = i64::try_from(id).ok().filter(|id| *id > 0) {
@@ -250,7 +250,7 @@ impl Handle {
     }
 
     /// Returns the shortest TTL of a lease, in seconds.
-    pub fn lease_ttl_min_s(&self) -> i64 {
+    pub(crate) fn lease_ttl_min_s(&self) -> i64 {
         self.shared.parts.lease_ttl_min_s
     }
 }

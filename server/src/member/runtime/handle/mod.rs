@@ -43,12 +43,12 @@ use crate::member::runtime::repair::StoreHealth;
 use crate::storage::data_dir::Level;
 use crate::telemetry::stages::{self, Stage};
 
-pub use crate::logic::consensus::TransferError;
-pub use crate::logic::replica::{Capture, Committed, RequestError, TimeToLive};
-pub(crate) use crate::logic::replica::{Contact, Observer};
+pub(crate) use crate::logic::consensus::TransferError;
+pub use crate::logic::replica::{Capture, RequestError};
+pub(crate) use crate::logic::replica::{Committed, Contact, Observer, TimeToLive};
 #[cfg(test)]
 pub(crate) use crate::logic::replica::{IndexCapacity, IndexFill};
-pub use crate::logic::state_machine::{ApplyError, Response};
+pub(crate) use crate::logic::state_machine::{ApplyError, Response};
 pub(super) use activity::ActivityWriter;
 pub(crate) use admission::{Claim, Lane};
 pub(crate) use contact::Standing;
@@ -56,9 +56,11 @@ pub(crate) use index_memory::{IndexMemory, IndexReservation, MemoryReport};
 pub use members::ChangeError;
 pub(crate) use peer_runtime::PeerRuntime;
 pub use peers::{Answer, Asked, AskedSchemes, Hash, PeerNetwork, Question};
-pub use queue::{Batch, OwnerQueue, QueueError, Request, Stop, Waiter};
+pub use queue::{Batch, OwnerQueue, Request, Stop};
+pub(crate) use queue::{QueueError, Waiter};
 pub(crate) use space::Shortage;
-pub use status::{LogSync, Status};
+pub(crate) use status::LogSync;
+pub use status::Status;
 pub(super) use traced::Appended;
 pub(crate) use traced::{TraceHint, TracedEntries};
 pub use wakeups::{Replies, Watches};
@@ -78,26 +80,26 @@ pub struct Handle {
 }
 
 /// The channel for the result of a defragmentation. The error is a reason for the operator.
-pub type Defragmented = oneshot::Sender<Result<(), String>>;
+pub(crate) type Defragmented = oneshot::Sender<Result<(), String>>;
 
 /// The parts of a handle that the runtime provides.
-pub struct Parts {
-    pub view: Arc<View>,
+pub(crate) struct Parts {
+    pub(crate) view: Arc<View>,
     /// The flushed rows.
-    pub rows: Arc<dyn Rows>,
-    pub watches: Watches,
-    pub peers: Arc<dyn PeerNetwork>,
+    pub(crate) rows: Arc<dyn Rows>,
+    pub(crate) watches: Watches,
+    pub(crate) peers: Arc<dyn PeerNetwork>,
     /// The first request ID: unique among members and boots.
-    pub first_id: u64,
+    pub(crate) first_id: u64,
     /// The largest command, in bytes.
-    pub request_bytes_max: usize,
+    pub(crate) request_bytes_max: usize,
     /// The longest wait for a reply of the owner, except to a compaction. The owner itself expires requests by
     /// its ticks; this limit also holds while the owner hangs in a sync. `None` sets no timer.
-    pub request_timeout: Option<Duration>,
+    pub(crate) request_timeout: Option<Duration>,
     /// The shortest time to live of a lease, in seconds.
-    pub lease_ttl_min_s: i64,
+    pub(crate) lease_ttl_min_s: i64,
     /// Starts a defragmentation of the state store.
-    pub defragment: Box<dyn Fn(Defragmented) + Send + Sync>,
+    pub(crate) defragment: Box<dyn Fn(Defragmented) + Send + Sync>,
 }
 
 struct Shared {
@@ -284,7 +286,7 @@ impl Handle {
     ///
     /// # Errors
     /// [`RequestError::Stopped`] if the process starts again with the state.
-    pub async fn offer_state(
+    pub(crate) async fn offer_state(
         &self,
         (index, term): (u64, u64),
         conf_state: ConfState,
@@ -368,7 +370,7 @@ impl Handle {
         &self.shared.parts.watches
     }
 
-    pub fn peers(&self) -> &dyn PeerNetwork {
+    pub(crate) fn peers(&self) -> &dyn PeerNetwork {
         self.shared.parts.peers.as_ref()
     }
 
@@ -414,7 +416,7 @@ impl Handle {
 
     /// Returns the size of the records of members and alarms, which do not count for the quota. At least 1, so
     /// that clients never see a store of size 0.
-    pub fn record_bytes(&self) -> i64 {
+    pub(crate) fn record_bytes(&self) -> i64 {
         let members = self.members().iter().map(|member| member.encode().len()).sum::<usize>();
         let alarms = self.alarms().iter().map(|alarm| alarm.encode().len()).sum::<usize>();
         i64::try_from(members + alarms).unwrap_or(i64::MAX).max(1)
@@ -451,7 +453,7 @@ impl Handle {
     }
 
     /// Publishes the members and the IDs of removed ones, both ascending. Only the owner thread calls this.
-    pub fn publish_members(&self, members: Vec<Member>, removed: Vec<u64>) {
+    pub(crate) fn publish_members(&self, members: Vec<Member>, removed: Vec<u64>) {
         let own_id = self.status().member_id.load(Ordering::Relaxed);
         let is_learner = members.iter().any(|member| member.id == own_id && member.is_learner);
         self.status().raft.is_learner.store(is_learner, Ordering::Relaxed);
@@ -462,7 +464,7 @@ impl Handle {
     }
 
     /// Publishes the alarms in ascending order. Only the owner thread calls this.
-    pub fn publish_alarms(&self, alarms: Vec<Alarm>) {
+    pub(crate) fn publish_alarms(&self, alarms: Vec<Alarm>) {
         self.shared.records.write().alarms = Arc::new(alarms);
     }
 

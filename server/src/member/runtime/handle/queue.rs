@@ -38,8 +38,8 @@ const MESSAGES_MAX: usize = 10_000;
 /// A client request and the call that waits for its reply.
 pub struct Request {
     pub id: RequestId,
-    pub event: Event,
-    pub waiter: Waiter,
+    pub(crate) event: Event,
+    pub(crate) waiter: Waiter,
     /// The client's side of a proposal. `None` if the request is no proposal.
     pub(crate) proposer: Option<Proposer>,
     /// The span under which the peers continue the trace of a proposal.
@@ -47,12 +47,12 @@ pub struct Request {
 }
 
 /// A call that waits for the reply to its request.
-pub struct Waiter {
-    pub reply: oneshot::Sender<Reply>,
+pub(crate) struct Waiter {
+    pub(crate) reply: oneshot::Sender<Reply>,
     /// Lets later proposals into the queue once this one has its reply. `None` if the request is no proposal.
-    pub _permit: Option<OwnedSemaphorePermit>,
+    pub(crate) _permit: Option<OwnedSemaphorePermit>,
     /// The lane of [`Replies`](super::Replies) for the thread of the call.
-    pub lane: usize,
+    pub(crate) lane: usize,
 }
 
 /// Why the owner has to stop.
@@ -77,10 +77,10 @@ pub enum Stop {
 pub struct Batch {
     pub events: VecDeque<Event>,
     /// Messages of peers in the order of their arrival.
-    pub messages: VecDeque<Message>,
+    pub(crate) messages: VecDeque<Message>,
     /// Client requests in the order of their arrival.
     pub requests: VecDeque<Request>,
-    pub stop: Option<Stop>,
+    pub(crate) stop: Option<Stop>,
 }
 
 /// The queue of the owner thread.
@@ -111,7 +111,7 @@ struct State {
 
 /// Why a request was not queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum QueueError {
+pub(crate) enum QueueError {
     Full,
     /// The owner has stopped.
     Closed,
@@ -162,7 +162,7 @@ impl OwnerQueue {
     ///
     /// # Errors
     /// If too many requests wait, or if the owner has stopped.
-    pub fn push_request(&self, request: Request) -> Result<(), QueueError> {
+    pub(crate) fn push_request(&self, request: Request) -> Result<(), QueueError> {
         let mut state = self.state.lock();
         if state.is_closed {
             return Err(QueueError::Closed);

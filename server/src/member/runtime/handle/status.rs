@@ -15,7 +15,7 @@ pub struct Status {
     pub raft: RaftStatus,
     pub sizes: SizeStatus,
     pub leases: LeaseStatus,
-    pub log_sync: LogSync,
+    pub(crate) log_sync: LogSync,
     /// The index is complete, so keys can be read.
     pub ready: AtomicBool,
 }
@@ -27,23 +27,23 @@ pub struct RaftStatus {
     pub is_learner: AtomicBool,
     pub commit_index: AtomicU64,
     pub applied_index: AtomicU64,
-    pub proposals_pending: AtomicU64,
-    pub proposals_failed: AtomicU64,
-    pub leader_changes: AtomicU64,
+    pub(crate) proposals_pending: AtomicU64,
+    pub(crate) proposals_failed: AtomicU64,
+    pub(crate) leader_changes: AtomicU64,
     /// The last entry of the log, or 0 while there is a leader.
-    pub last_log_term: AtomicU64,
-    pub last_log_index: AtomicU64,
+    pub(crate) last_log_term: AtomicU64,
+    pub(crate) last_log_index: AtomicU64,
     /// This member leads a cluster of one member. Linearizable reads depend on this flag, so it is stored with
     /// release and loaded with acquire.
     pub leads_alone: AtomicBool,
     pub is_only_voter: AtomicBool,
     /// This member was added as a voter, and gets its vote once it has caught up.
-    pub awaits_vote: AtomicBool,
+    pub(crate) awaits_vote: AtomicBool,
 }
 
 impl RaftStatus {
     /// Stores all numbers, `leads_alone` first: reads must learn at once that this member leads no more.
-    pub fn publish(&self, raft: &RaftState) {
+    pub(crate) fn publish(&self, raft: &RaftState) {
         self.leads_alone.store(raft.leads_alone, Ordering::Release);
         self.is_only_voter.store(raft.is_only_voter, Ordering::Relaxed);
         self.awaits_vote.store(raft.awaits_vote, Ordering::Relaxed);
@@ -63,17 +63,17 @@ impl RaftStatus {
 #[derive(Debug, Default)]
 pub struct SizeStatus {
     /// Logical size, including rows that a compaction has yet to delete.
-    pub db_size_bytes: AtomicI64,
+    pub(crate) db_size_bytes: AtomicI64,
     /// Logical size without these rows.
-    pub db_size_in_use_bytes: AtomicI64,
+    pub(crate) db_size_in_use_bytes: AtomicI64,
     /// Size of the file of the state store.
-    pub db_file_bytes: AtomicI64,
+    pub(crate) db_file_bytes: AtomicI64,
     /// The quota that counts now, or 0 if there is none.
     pub quota_bytes: AtomicI64,
 }
 
 impl SizeStatus {
-    pub fn publish(&self, sizes: Sizes) {
+    pub(crate) fn publish(&self, sizes: Sizes) {
         self.db_size_bytes.store(signed(sizes.total_bytes), Ordering::Relaxed);
         self.db_size_in_use_bytes.store(signed(sizes.in_use_bytes), Ordering::Relaxed);
     }
@@ -86,14 +86,14 @@ fn signed(bytes: u64) -> i64 {
 /// Counts of what happened to leases since the start.
 #[derive(Debug, Default)]
 pub struct LeaseStatus {
-    pub granted: AtomicU64,
-    pub revoked: AtomicU64,
+    pub(crate) granted: AtomicU64,
+    pub(crate) revoked: AtomicU64,
     pub renewed: AtomicU64,
-    pub expired: AtomicU64,
+    pub(crate) expired: AtomicU64,
 }
 
 impl LeaseStatus {
-    pub fn publish(&self, counts: &LeaseCounts) {
+    pub(crate) fn publish(&self, counts: &LeaseCounts) {
         self.granted.store(counts.granted, Ordering::Relaxed);
         self.revoked.store(counts.revoked, Ordering::Relaxed);
         self.renewed.store(counts.renewed, Ordering::Relaxed);
@@ -105,7 +105,7 @@ impl LeaseStatus {
 ///
 /// Only the owner thread calls `during`, `begin` and `end`.
 #[derive(Debug)]
-pub struct LogSync {
+pub(crate) struct LogSync {
     origin: Instant,
     /// 0 while nothing is pending; otherwise the start in microseconds after `origin`, plus 1.
     began_us: AtomicU64,
@@ -119,23 +119,27 @@ impl Default for LogSync {
 
 impl LogSync {
     /// Performs `work` on the log. After an error the work stays pending, because the process ends.
-    pub fn during<T, E>(&self, now: Instant, work: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+    pub(crate) fn during<T, E>(
+        &self,
+        now: Instant,
+        work: impl FnOnce() -> Result<T, E>,
+    ) -> Result<T, E> {
         self.begin(now);
         let done = work()?;
         self.end();
         Ok(done)
     }
 
-    pub fn begin(&self, now: Instant) {
+    pub(crate) fn begin(&self, now: Instant) {
         self.began_us.store(self.since_origin_us(now).saturating_add(1), Ordering::Relaxed);
     }
 
-    pub fn end(&self) {
+    pub(crate) fn end(&self) {
         self.began_us.store(0, Ordering::Relaxed);
     }
 
     /// Returns how long the work has been pending, or zero if there is none.
-    pub fn pending(&self, now: Instant) -> Duration {
+    pub(crate) fn pending(&self, now: Instant) -> Duration {
         match self.began_us.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
             began => Duration::from_micros(self.since_origin_us(now).saturating_sub(began - 1)),

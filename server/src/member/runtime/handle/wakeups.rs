@@ -119,7 +119,7 @@ pub struct Watches {
 }
 
 impl Watches {
-    pub fn new(hub: Hub) -> Self {
+    pub(crate) fn new(hub: Hub) -> Self {
         Self { hub: Arc::new(hub), changed: Notify::new() }
     }
 
@@ -128,7 +128,7 @@ impl Watches {
     }
 
     /// Reports that entries were applied. Does nothing if there is no watcher.
-    pub fn changed(&self) {
+    pub(crate) fn changed(&self) {
         if self.hub.is_watched() {
             self.changed.notify_one();
         }
@@ -148,7 +148,7 @@ impl Watches {
     }
 
     /// Passes new events on to the watch streams, until the store cannot be read. Spawn this once.
-    pub async fn drive(&self, view: &Arc<View>, rows: &Arc<dyn Rows>) -> RowsError {
+    pub(crate) async fn drive(&self, view: &Arc<View>, rows: &Arc<dyn Rows>) -> RowsError {
         loop {
             self.changed.notified().await;
             loop {

@@ -48,7 +48,7 @@ impl Marker {
     }
 
     /// Returns the marker of a member whose repair has ended at the Unix time `now_s`.
-    pub fn repaired(now_s: u64) -> Self {
+    pub(crate) fn repaired(now_s: u64) -> Self {
         Self { repaired_s: Some(now_s), ..Self::default() }
     }
 
@@ -116,7 +116,7 @@ impl Marker {
     ///
     /// # Errors
     /// The disk fails.
-    pub fn read(setup: &Setup) -> Result<Self, RecoverError> {
+    pub(crate) fn read(setup: &Setup) -> Result<Self, RecoverError> {
         let path = Self::path(setup);
         let Some(json) = read_whole(&setup.fs, &path)? else { return Ok(Self::default()) };
         Ok(match serde_json::from_slice::<Self>(&json) {

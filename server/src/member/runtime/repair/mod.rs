@@ -59,7 +59,7 @@ pub(super) use turn::StoreHealth;
 pub use turn::StoreReport;
 
 /// The reason with which a member ends if its process has to restart.
-pub const RESTART: &str = "the member restarts to repair its state store";
+pub(crate) const RESTART: &str = "the member restarts to repair its state store";
 const RELAPSE: &str = "it is corrupt again within a day of its repair";
 const NO_SPACE: &str = "the disk has no space for a second state store";
 

@@ -212,7 +212,7 @@ impl DonorSearch {
     }
 
     /// Returns the URLs at which peers may respond, if the data directory tells them. A lone member has an empty set.
-    pub fn peer_urls(&self) -> Option<&BTreeSet<String>> {
+    pub(crate) fn peer_urls(&self) -> Option<&BTreeSet<String>> {
         self.peer_urls.as_ref()
     }
 

@@ -49,9 +49,9 @@ impl StoreHealth {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreReport {
     /// The peer has caught up since its start, and has a leader.
-    pub is_serving: bool,
-    pub is_damaged: bool,
-    pub is_leaving: bool,
+    pub(crate) is_serving: bool,
+    pub(crate) is_damaged: bool,
+    pub(crate) is_leaving: bool,
     pub can_donate: bool,
 }
 

@@ -81,7 +81,7 @@ impl MigrateError {
 }
 
 /// The work that a data directory needs before a member can start on it.
-pub enum Migration {
+pub(crate) enum Migration {
     /// etcd's files are in place, and etcd cannot start until this value is dropped.
     Whole(Box<EtcdMember>),
     /// An earlier process has converted the data, but has not moved all files.
@@ -96,7 +96,7 @@ impl Migration {
     ///
     /// # Errors
     /// [`MigrateError::Etcd`] if etcd runs, or if its files cannot be converted.
-    pub fn find(setup: &Setup) -> Result<Option<Self>, MigrateError> {
+    pub(crate) fn find(setup: &Setup) -> Result<Option<Self>, MigrateError> {
         let member = setup.data_dir.join("member");
         if swap::is_begun(&setup.data_dir) {
             return Ok(Some(Self::Interrupted));
@@ -116,7 +116,7 @@ impl Migration {
     ///
     /// # Errors
     /// As [`Migration::find`]. [`DataDirError::Etcd`] if the migration needs the user's consent.
-    pub fn at_start(setup: &Setup, is_allowed: bool) -> Result<Option<Self>, MigrateError> {
+    pub(crate) fn at_start(setup: &Setup, is_allowed: bool) -> Result<Option<Self>, MigrateError> {
         let refusal = DataDirError::Etcd { path: setup.data_dir.clone() };
         match Self::find(setup) {
             found if is_allowed => found,
@@ -130,7 +130,7 @@ impl Migration {
     ///
     /// # Errors
     /// [`MigrateError`].
-    pub fn run(
+    pub(crate) fn run(
         self,
         setup: &Setup,
         compression: Compression,
