@@ -125,9 +125,11 @@
 
 pub mod cli;
 pub mod config;
+mod etcd_version;
 pub mod logic;
 pub mod member;
 mod platform;
+mod process_memory;
 pub mod server;
 pub mod storage;
 pub mod telemetry;

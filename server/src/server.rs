@@ -36,7 +36,8 @@ use self::backend_quota::BackendQuotaReloader;
 use self::damage::DamageMonitor;
 use self::ready_gate::ReadyGate;
 use self::withdrawal::Withdrawal;
-use crate::config::{Config, ETCD_CLUSTER_VERSION, ETCD_VERSION};
+use crate::config::Config;
+use crate::etcd_version::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::member::api::context::Context;
 use crate::member::api::methods::METHODS;
 use crate::member::grpc::{Api, CallTimes};
@@ -49,10 +50,11 @@ use crate::member::net::{
 use crate::member::peer::{JoinError, PeerSecurity, PeerServer, Peers};
 use crate::member::runtime::handle::{Handle, Stop};
 use crate::member::runtime::repair::RESTART;
-use crate::member::runtime::{self, Progress, RecoverError, Report, RunError, Running, Setup};
+use crate::member::runtime::{self, RunError, Running};
 use crate::storage::data_dir::{APPLY_LEVEL, DataDir, DataDirError, Identity, exit};
 use crate::storage::free_space::log_full_disks;
 use crate::storage::os_fs::{OsFs, is_open_to_others};
+use crate::storage::recovery::{Progress, RecoverError, Report, Setup};
 use crate::telemetry::Metrics;
 use crate::tools::backup;
 

@@ -1,8 +1,10 @@
-//! Decodes the files that people write, and shows bytes, sizes, numbers and durations as text for people.
+//! Reads the files and times that people write, and shows bytes, sizes, numbers, durations and errors as text for people.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use chrono::{DateTime, Utc};
+use quorate_proto::input::{self, InputError};
 use quorate_proto::shell::is_printable;
 
 /// Characters with an escape of one letter.
@@ -42,6 +44,16 @@ pub(crate) fn decode(bytes: &[u8]) -> Decoded {
     let (text, _, has_invalid_bytes) = encoding_rs::UTF_8.decode(bytes);
     let lines = text.split_inclusive(['\r', '\n']).map(|line| line.trim_start_matches('\u{feff}'));
     Decoded { lossy: lines.collect(), has_invalid_bytes }
+}
+
+/// Reads a time as milliseconds since 1970. An age like `10m` counts from this call.
+pub(crate) fn time_ms(text: &str) -> Result<i64, InputError> {
+    Ok(DateTime::<Utc>::from(input::time(text)?).timestamp_millis())
+}
+
+/// Returns the text of the innermost error, such as `Connection refused`.
+pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
 /// Quotes like Go's `%q`.

@@ -23,7 +23,8 @@ use std::io;
 use clap::error::{ContextKind, ContextValue};
 use clap::{ArgMatches, Command};
 
-use crate::config::{self, Config, ConfigError, ETCD_VERSION};
+use crate::config::{self, Config, ConfigError};
+use crate::etcd_version::ETCD_VERSION;
 use crate::platform;
 
 pub use faults::with_other_faults;

@@ -10,8 +10,9 @@ use super::{
     AutoCompaction, AutoDisarm, CLIENT_THREADS_MAX, Config, ConfigError, CorruptionChecks,
     FeatureGate, Http2Config, LimitConfig, ListenAddr, ListenConfig, MemberConfig,
     MembershipConfig, MonitorConfig, ProgressInterval, RaftConfig, StorageConfig, TlsConfig,
-    WhenCutOff, backend_quota, features, first_start, mistakes, process_memory, tls, value,
+    WhenCutOff, backend_quota, features, first_start, mistakes, tls, value,
 };
+use crate::process_memory;
 use crate::telemetry::{LogConfig, LogDialect, LogFormat, LogOutput, Rotation, TraceConfig};
 
 /// Above this quota etcd warns, and so does Quorate.

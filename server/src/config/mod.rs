@@ -37,7 +37,6 @@ mod ignored;
 mod jwt;
 mod mistakes;
 mod near_miss;
-pub(crate) mod process_memory;
 mod quotas;
 mod settings;
 mod tls;
@@ -50,6 +49,7 @@ mod tests;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::etcd_version::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::telemetry::{LogConfig, TraceConfig};
 
 pub(crate) use auth::AuthConfig;
@@ -62,19 +62,13 @@ pub(crate) use flags::{member_args, member_variables, takes_value, unsupported_f
 pub(crate) use http::{HttpConfig, authority, bare_host};
 pub(crate) use jwt::{Claims, Jwt};
 pub(crate) use near_miss::typos;
-pub(crate) use quorate_proto::targets::RESTORED_REVISIONS;
 pub(crate) use quotas::{Quota, QuotaFile, QuotaSource, wildcard_warning};
 pub(crate) use settings::BESIDE_FILE;
 pub use tls::Schemes;
 pub(crate) use tls::{PortConfig, SelfSigned, TlsConfig};
 pub use urls::Url;
 pub(crate) use urls::{ListenAddr, host_of, is_same_address, is_tls};
-pub(crate) use value::{boolean, duration, integer, revision_flag, size_flag, time_ms};
-
-/// The version of etcd whose API and behaviour clients find here.
-pub(crate) const ETCD_VERSION: &str = "3.7.3";
-/// The version of the cluster and of its storage that clients see.
-pub(crate) const ETCD_CLUSTER_VERSION: &str = "3.7.0";
+pub(crate) use value::{boolean, duration, integer, revision_flag, size_flag};
 
 /// Returns the page `/version` of the client port and the peer port.
 pub(crate) fn versions_json(apply_level: u32) -> String {

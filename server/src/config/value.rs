@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use chrono::{DateTime, Utc};
 use quorate_proto::input::{self, InputError};
 
 use super::Url;
@@ -62,11 +61,6 @@ pub(crate) fn size_flag<T: TryFrom<i128>>(text: &str) -> Result<T, InputError> {
 /// Reads a revision for a flag of etcd. Go's syntax comes first, in which `010` is 8.
 pub(crate) fn revision_flag(text: &str) -> Result<i64, InputError> {
     integer(text).map_or_else(|| input::revision(text), Ok)
-}
-
-/// Reads a time as milliseconds since 1970. An age like `10m` counts from this call.
-pub(crate) fn time_ms(text: &str) -> Result<i64, InputError> {
-    Ok(DateTime::<Utc>::from(input::time(text)?).timestamp_millis())
 }
 
 pub(crate) fn boolean(text: &str) -> Option<bool> {

@@ -22,9 +22,9 @@ use super::reload::FileWatch;
 use crate::config::{BackendQuotaFile, Config};
 use crate::logic::replica::NO_QUOTA;
 use crate::member::runtime::handle::Handle;
-use crate::member::runtime::{Report, Setup};
 use crate::storage::data_dir::{read_whole, write_whole};
 use crate::storage::fs::SharedFs;
+use crate::storage::recovery::{Report, Setup};
 use crate::telemetry::Metrics;
 
 pub(super) struct BackendQuotaReloader {

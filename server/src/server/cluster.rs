@@ -20,8 +20,8 @@ use super::{ServerError, lost_data, options};
 use crate::config::{Config, host_of};
 use crate::logic::state_machine::Member;
 use crate::member::peer::{Listed, PeerServer, Search};
-use crate::member::runtime::{Progress, RecoverError, Setup, bump};
 use crate::storage::data_dir::{DataDir, Identity};
+use crate::storage::recovery::{Progress, RecoverError, Setup, bump};
 
 /// The time for which a member listens for its peers if they can only be on the same machine. They dial every 100 ms.
 const LOCAL_LISTEN_TIME: Duration = Duration::from_millis(500);

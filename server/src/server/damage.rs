@@ -8,9 +8,10 @@ use tokio::sync::Mutex;
 use super::ServerError;
 use super::repair::{error_of, now_s};
 use crate::member::peer::Peers;
+use crate::member::runtime::RunError;
 use crate::member::runtime::handle::Handle;
 use crate::member::runtime::repair::{Marker, Monitor, Turn};
-use crate::member::runtime::{RunError, Setup};
+use crate::storage::recovery::Setup;
 use crate::storage::state::panics::DamagedFile;
 use crate::telemetry::Metrics;
 

@@ -15,9 +15,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use super::ServerError;
+use crate::member::runtime::RunError;
 use crate::member::runtime::handle::Handle;
-use crate::member::runtime::{RecoverError, RunError, Setup};
 use crate::storage::data_dir::{read_whole, write_whole};
+use crate::storage::recovery::{RecoverError, Setup};
 
 fn marker(setup: &Setup) -> PathBuf {
     setup.data_dir.join("member").join(format!("lost-data-{:x}", setup.cluster_id))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
-use crate::config::{AutoCompaction, AutoDisarm, Config, REQUEST_BYTES_MAX, process_memory};
+use crate::config::{AutoCompaction, AutoDisarm, Config, REQUEST_BYTES_MAX};
 use crate::logic::consensus;
 use crate::logic::mvcc::Limits;
 use crate::logic::replica::{
@@ -14,12 +14,14 @@ use crate::logic::replica::{
 };
 use crate::logic::state_machine::Member;
 use crate::member::peer::StateStorage;
+use crate::member::runtime::Options;
 use crate::member::runtime::handle::Handle;
-use crate::member::runtime::{Options, Setup, Survival};
+use crate::process_memory;
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::{DataDir, MadeWith};
 use crate::storage::fs::SharedFs;
 use crate::storage::index_file::INDEX_FILE_INTERVAL_BYTES;
+use crate::storage::recovery::{Setup, Survival};
 use crate::storage::state::Compression;
 use crate::storage::wal::{ENTRY_DATA_BYTES_MAX, WalOptions};
 

@@ -27,10 +27,10 @@ use crate::logic::replica::{
 };
 use crate::member::peer::PeerServer;
 use crate::member::runtime::handle::{Handle, Stop};
-use crate::member::runtime::survivor::{self, Stored};
-use crate::member::runtime::{RecoverError, Setup};
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
+use crate::storage::recovery::survivor::{self, Stored};
+use crate::storage::recovery::{RecoverError, Setup};
 
 /// Time between two rounds of requests to the peers.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);

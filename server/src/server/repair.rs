@@ -10,11 +10,12 @@ use tonic::Code;
 use super::{ServerError, options};
 use crate::config::{Config, Url, is_same_address};
 use crate::member::peer::{PeerServer, Peers, is_expulsion, is_lack_of_space, is_write_error};
+use crate::member::runtime::RunError;
 use crate::member::runtime::repair::{
     self, Attempt, DonorSearch, End, Installation, Marker, RESTART, SearchStep,
 };
-use crate::member::runtime::{Progress, RecoverError, Recovered, RunError, Setup};
 use crate::storage::data_dir::{DataDir, Identity};
+use crate::storage::recovery::{Progress, RecoverError, Recovered, Setup};
 use crate::telemetry::status_reason;
 
 /// The parts of a starting member.

@@ -27,9 +27,10 @@ use std::time::Duration;
 
 use super::ServerError;
 use crate::logic::replica::{Difference, Fatal, Reverted};
+use crate::member::runtime::RunError;
 use crate::member::runtime::handle::{Answer, Handle, Hash, Question, RequestError};
-use crate::member::runtime::{RunError, Setup};
 use crate::storage::fs::OpenMode;
+use crate::storage::recovery::Setup;
 
 const OWN_WRITES: &str = "own-writes";
 const POSSIBLE_OWN_WRITES: &str = "possible-own-writes";

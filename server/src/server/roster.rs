@@ -6,7 +6,7 @@ use crate::config::{Url, is_same_address};
 use crate::logic::replica::PeerRound;
 use crate::logic::state_machine::Member;
 use crate::member::peer::Search;
-use crate::member::runtime::Setup;
+use crate::storage::recovery::Setup;
 
 /// The most listed URLs that a survivor asks. The stored list comes first.
 const URLS_MAX: usize = 256;

@@ -12,10 +12,10 @@ use quorate_transport::{KeyFiles, PortSettings, Reloader};
 use super::ServerError;
 use crate::config::{Config, MemberConfig, PortConfig, SelfSigned};
 use crate::member::net::{Tls, TlsPorts};
-use crate::member::runtime::RecoverError;
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
+use crate::storage::recovery::RecoverError;
 use crate::telemetry::Metrics;
 
 pub(super) fn start(config: &Config, metrics: &Arc<Metrics>) -> Result<TlsPorts, ServerError> {

@@ -11,6 +11,7 @@ pub mod fs;
 pub(crate) mod index_file;
 pub mod os_fs;
 pub(crate) mod paced;
+pub mod recovery;
 pub mod state;
 pub mod wal;
 

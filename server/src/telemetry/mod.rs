@@ -34,12 +34,8 @@ pub(crate) use prometheus::{Gauge, Histogram, HistogramVec, IntCounter, IntGauge
 /// The target of audit lines that no rate limit may drop.
 pub(crate) const AUDIT: &str = "audit";
 
-/// Returns the text of the innermost error, such as `Connection refused`.
-pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), root_cause)
-}
-
 /// Returns why a server refused a call, or why the connection broke.
 pub(crate) fn status_reason(status: &tonic::Status) -> String {
-    std::error::Error::source(status).map_or_else(|| status.message().to_owned(), root_cause)
+    std::error::Error::source(status)
+        .map_or_else(|| status.message().to_owned(), crate::text::root_cause)
 }

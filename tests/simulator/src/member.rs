@@ -29,11 +29,14 @@ use quorate_server::logic::state_machine::{FlushBatch, Member as Listed};
 use quorate_server::member::api;
 use quorate_server::member::runtime::handle::Handle;
 use quorate_server::member::runtime::{
-    Assembled, BackgroundWork, Connections, Options, Owner, Progress, ReadJob, RecoverError,
-    Recovered, Report, RunError, SegmentJob, Setup, Survival, Work, Worker, assemble, recover,
+    Assembled, BackgroundWork, Connections, Options, Owner, ReadJob, RunError, SegmentJob, Work,
+    Worker, assemble,
 };
 use quorate_server::storage::data_dir::{DataDir, MadeWith};
 use quorate_server::storage::flusher::{Activity as Flushing, Step};
+use quorate_server::storage::recovery::{
+    Progress, RecoverError, Recovered, Report, Setup, Survival, recover,
+};
 use quorate_server::storage::state::Compression;
 use quorate_server::storage::wal::{WalError, WalOptions};
 use quorate_server::telemetry::Metrics;

@@ -17,10 +17,12 @@ use quorate_server::logic::state_machine::{ConfChange, ConfChangeKind, FlushBatc
 use quorate_server::member::peer::Peers;
 use quorate_server::member::runtime::handle::Handle;
 use quorate_server::member::runtime::{
-    Assembled, BackgroundWork, Connections, Options, Owner, Progress, RecoverError, Recovered,
-    Report, RunError, SegmentJob, Setup, Survival, assemble, recover, start,
+    Assembled, BackgroundWork, Connections, Options, Owner, RunError, SegmentJob, assemble, start,
 };
 use quorate_server::storage::data_dir::{DataDir, MadeWith};
+use quorate_server::storage::recovery::{
+    Progress, RecoverError, Recovered, Report, Setup, Survival, recover,
+};
 use quorate_server::storage::state::{
     Identity, Rewrite, RewriteProgress, StateStore, StoreOptions,
 };

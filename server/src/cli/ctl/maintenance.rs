@@ -21,7 +21,7 @@ use super::encode::{Json, duration};
 use super::output::{self, Format, REPORT_FORMATS, Reply, Table, Text};
 use super::{Failure, kv, member, say};
 use crate::cli::snapshot;
-use crate::member::runtime::Progress;
+use crate::storage::recovery::Progress;
 use crate::tools::client::AWAITS_QUORUM;
 
 /// The time for asking an unhealthy member why it waits. A starting member responds from memory.

@@ -48,7 +48,7 @@ use clap::ArgMatches;
 use clap::error::ErrorKind;
 use clap_complete::Shell;
 
-use crate::config::ETCD_VERSION;
+use crate::etcd_version::ETCD_VERSION;
 
 use args::{MISSING, Options};
 use client::Client;

@@ -15,8 +15,7 @@ use super::revert::advice::{Advisor, lost_claims, names};
 use super::revert::report::{FORMATS, Line, Note};
 use super::revert::{force_arg, source, summary, unwritten, with_remedy};
 use super::{Failure, say};
-use crate::config::time_ms;
-use crate::text::counted;
+use crate::text::{counted, time_ms};
 use crate::tools::undo::{
     Advice, Bound, Change, Choice, EarlyCompaction, Obstacle, Plan, Selection, Undelete,
     UndeleteRequest, Unselected, Window, Writer, plan_undelete,

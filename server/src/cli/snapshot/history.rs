@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::bursts::{self, Collector};
 use super::flag;
 use super::terminal::warn;
-use crate::config::time_ms;
+use crate::text::time_ms;
 use crate::tools::backup::archive::{
     Archive, ArchiveError, Filter, Listed, Span, TimelineId, history, time_text,
 };

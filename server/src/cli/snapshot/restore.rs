@@ -27,12 +27,12 @@ use super::{Invocation, flag, keys, snapshot_or_archive};
 use crate::cli::discovery::find_members;
 use crate::cli::{config_of_stopped_member, variables};
 use crate::config::{self, Config};
-use crate::member::runtime::{RecoverError, Setup, survivor};
 use crate::server::setup;
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::{DataDir, DataDirError};
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
+use crate::storage::recovery::{RecoverError, Setup, survivor};
 use crate::storage::state::Compression;
 use crate::tools::backup::archive::{Archive, Target, TimelineId, time_text};
 use crate::tools::backup::commands::error::{SnapshotError, failed, restore_refused};
@@ -267,7 +267,7 @@ pub(super) async fn run(
         false => Archive::find(place, keyring.clone()).await,
     };
     // An age must mean one time throughout. The archive refuses an invalid text, and names the times that it has.
-    let fixed = |text: &String| config::time_ms(text).map_or_else(|_| text.clone(), time_text);
+    let fixed = |text: &String| crate::text::time_ms(text).map_or_else(|_| text.clone(), time_text);
     let time = args.get_one(TO_TIME).map(fixed);
     let target = match (&time, args.get_one(TO_REVISION)) {
         (Some(time), _) => Target::Time(time),

@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use quorate_proto::SNAPSHOT_QUEUE;
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use quorate_proto::etcdserverpb::{
@@ -12,7 +11,7 @@ use quorate_proto::etcdserverpb::{
     HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, StatusRequest,
     StatusResponse, TlsStatus,
 };
-use quorate_proto::member_metadata;
+use quorate_proto::{SNAPSHOT_QUEUE, member_metadata};
 use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 use tonic::{Response, Status};
@@ -23,7 +22,7 @@ use super::errors::Refusal;
 use super::request::Command;
 use super::snapshot::{SnapshotStream, Snapshots};
 use super::unavailable;
-use crate::config::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
+use crate::etcd_version::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::logic::mvcc::Rows;
 use crate::logic::mvcc::read::{HashRead, HashResult};
 use crate::logic::state_machine::Alarm;

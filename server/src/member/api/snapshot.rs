@@ -24,12 +24,12 @@ use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use super::judged::Judged;
-use crate::config::{ETCD_CLUSTER_VERSION, process_memory};
+use crate::etcd_version::ETCD_CLUSTER_VERSION;
 use crate::logic::auth::Rights;
-use crate::logic::mvcc::read::History;
-use crate::logic::mvcc::read::ReadError;
+use crate::logic::mvcc::read::{History, ReadError};
 use crate::member::net::{COPY_SKEW_BYTES, CallMemory};
 use crate::member::runtime::handle::Capture;
+use crate::process_memory;
 use crate::storage::backup::{Backup, BackupError};
 
 /// Bytes of the file in one message, as in etcd.

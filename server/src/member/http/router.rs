@@ -12,7 +12,7 @@ use super::path;
 use crate::member::grpc::{Api, ReplyBody, gateway};
 use crate::member::http::status_pages::{PageSet, StatusPages, page_while_starting};
 use crate::member::net::{Account, CountedBody};
-use crate::member::runtime::Progress;
+use crate::storage::recovery::Progress;
 
 /// Answers the requests of one listener.
 #[derive(Clone)]

@@ -29,8 +29,8 @@ use super::call_memory::CallMemory;
 use super::owed_events::{Debtor, OwedEvents};
 use super::socket_memory::Backlog;
 use super::turn::{Turn, WaitingResponses};
-use crate::config::process_memory;
 use crate::member::fair::{Client, FairSemaphore, Permit, user_id};
+use crate::process_memory;
 
 /// The memory of a call with short messages, in bytes.
 pub(super) const CALL_BYTES: usize = 6 << 10;

@@ -37,7 +37,7 @@ use crate::config::{Config, InitialCluster, InitialMember, ListenAddr, Url, is_s
 use crate::logic::replica::{PeerData, PeerState};
 use crate::logic::state_machine::Member;
 use crate::member::net::Connector;
-use crate::member::runtime::Progress;
+use crate::storage::recovery::Progress;
 use crate::telemetry::status_reason;
 
 /// Time between two attempts.

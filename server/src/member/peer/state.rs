@@ -21,13 +21,13 @@ use tonic::{Code, Request, Status, Streaming};
 use super::progress::Arrivals;
 use super::repair::TICKET_KEY;
 use super::{Connected, Peer, Peers, level};
-use crate::config::process_memory;
 use crate::logic::consensus::ConfState;
 use crate::logic::mvcc::read::ReadError;
 use crate::logic::mvcc::{Row, RowKey};
 use crate::logic::replica::Event;
 use crate::logic::state_machine::{LineageRecord, StateCopy, Table, TableRow};
 use crate::member::runtime::handle::{Capture, Handle, RequestError};
+use crate::process_memory;
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
 use crate::storage::state::{

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::config::{InitialCluster, InitialMember, Url};
-use crate::member::runtime::Progress;
+use crate::storage::recovery::Progress;
 
 /// The members of a new cluster never start at the same moment, so a shorter wait is no reason for a warning.
 const GRACE_TIME: Duration = Duration::from_secs(2);

@@ -1,11 +1,9 @@
-//! Runs a member: recovers its data, starts its threads, and stops them.
+//! Runs a member whose data [`recovery`] has opened: starts its threads, and stops them.
 //!
-//! - [`recover`] opens the data directory and rebuilds the state in memory.
 //! - [`Owner`] is the only code that changes the state of a running member. It writes the log.
 //! - [`Worker`] writes applied changes to the state store in the background.
 //! - A [`ReadJob`] reads old entries for a lagging member in the background.
 //! - [`DiskReports`] carries the comparison of the members' disks between the threads.
-//! - `bump` raises the revision of a member that continues a lost cluster alone.
 //! - `pacing` decides when background writes yield to the WAL.
 //! - `preemption` decides whether a thread that wakes may take a core from another one.
 //! - `quota_report` tells the other threads and the logs which quota counts.
@@ -15,7 +13,6 @@
 //! - [`handle`] connects the API, the peers and the status pages to the owner.
 
 mod borrower;
-pub(crate) mod bump;
 mod disks;
 mod flusher_thread;
 pub mod handle;
@@ -26,12 +23,10 @@ mod owner;
 mod pacing;
 mod preemption;
 mod quota_report;
-pub(crate) mod recovery;
 pub mod repair;
 mod revision_ages;
 mod room_report;
 mod scrub_pace;
-pub(crate) mod survivor;
 mod thread;
 mod timings;
 
@@ -41,16 +36,15 @@ use std::sync::mpsc::{self, Sender, SyncSender};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::logic::mvcc::{DamagedRow, Rows, RowsError};
+use crate::logic::mvcc::Rows;
 use crate::logic::replica::{self, Fatal, LogLimits, NO_QUOTA, Replica, SpaceLimits};
-use crate::logic::state_machine::{CommandError, FatalError, RestoreError};
+use crate::logic::state_machine::{CommandError, FatalError};
 use crate::logic::watch::Hub;
 use crate::member::runtime::handle::{Handle, Parts, PeerNetwork, Watches};
-use crate::storage::data_dir::{DataDir, DataDirError, exit};
+use crate::storage::data_dir::{DataDir, exit};
 use crate::storage::flusher::{Flusher, FlusherError, FlusherOptions};
 use crate::storage::free_space::DiskMonitor;
-use crate::storage::index_file::IndexFileError;
-use crate::storage::state::{Fault, FlushError, OpenError};
+use crate::storage::recovery::{self, Recovered, Setup};
 use crate::storage::wal::WalError;
 use crate::telemetry::Metrics;
 
@@ -65,7 +59,6 @@ pub use flusher_thread::{Work, Worker};
 pub use log::SegmentJob;
 pub use log_reader::ReadJob;
 pub use owner::{BackgroundWork, Owner};
-pub use recovery::{Progress, Recovered, Report, Setup, Survival, recover};
 
 /// The settings of a running member. Recovery has its own settings in [`Setup`].
 pub struct Options {
@@ -105,35 +98,6 @@ pub struct Running {
     _data_dir: Arc<DataDir>,
 }
 
-/// Why a member cannot start. No data was lost.
-#[derive(Debug, thiserror::Error)]
-pub enum RecoverError {
-    #[error(transparent)]
-    DataDir(#[from] DataDirError),
-    #[error(transparent)]
-    Wal(#[from] WalError),
-    #[error(transparent)]
-    Store(#[from] OpenError),
-    #[error(transparent)]
-    Records(#[from] RestoreError),
-    #[error(transparent)]
-    Row(#[from] DamagedRow),
-    #[error(transparent)]
-    Rows(#[from] RowsError),
-    #[error(transparent)]
-    IndexFile(#[from] IndexFileError),
-    #[error(
-        "the state store has applied entry {store}, but the log can only be read from entry {log} on, \
-         so they may come from different copies of the data directory"
-    )]
-    Gap { store: u64, log: u64 },
-    /// Only a survivor applies entries before it runs.
-    #[error("cannot apply entry {index}: {source}")]
-    Command { index: u64, source: CommandError },
-    #[error(transparent)]
-    Flush(#[from] FlushError),
-}
-
 /// Why a running member has stopped. All acknowledged writes are in the log.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
@@ -165,37 +129,6 @@ pub enum RunError {
     /// Not a failure: the process has to start again, for a repair or as a survivor.
     #[error("{0}")]
     Restart(&'static str),
-}
-
-impl RecoverError {
-    /// Returns the exit code of a process that ends for this reason.
-    pub fn exit_code(&self) -> u8 {
-        match self {
-            Self::DataDir(error) => error.exit_code(),
-            Self::Wal(error) => error.exit_code(),
-            Self::Store(OpenError::Format { .. }) => exit::NEWER_FORMAT,
-            Self::Store(OpenError::Foreign { .. }) => exit::OTHER_CLUSTER,
-            Self::Store(OpenError::Failed {
-                fault: Fault::Format(_) | Fault::NewerTable(_),
-                ..
-            }) => exit::NEWER_FORMAT,
-            Self::Records(error) if error.is_newer() => exit::NEWER_FORMAT,
-            Self::Store(
-                OpenError::Missing { .. } | OpenError::Failed { fault: Fault::Damaged(_), .. },
-            )
-            | Self::Records(_)
-            | Self::Row(_) => exit::STATE_DAMAGED,
-            Self::Rows(error) if error.is_damage() => exit::STATE_DAMAGED,
-            Self::Store(_) | Self::Rows(_) | Self::IndexFile(_) => exit::DISK,
-            Self::Gap { .. } => exit::LOG_DAMAGED,
-            Self::Command { source: CommandError::Unknown, .. } => exit::NEWER_FORMAT,
-            Self::Command { .. }
-            | Self::Flush(FlushError::Failed { fault: Fault::Damaged(_), .. }) => {
-                exit::STATE_DAMAGED
-            }
-            Self::Flush(_) => exit::DISK,
-        }
-    }
 }
 
 impl RunError {
@@ -386,8 +319,8 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
-    use crate::logic::mvcc::Revision;
-    use crate::storage::state::RewriteError;
+    use crate::logic::mvcc::{Revision, RowsError};
+    use crate::storage::state::{Fault, RewriteError};
 
     #[test]
     fn damage_and_disk_errors_have_different_exit_codes() {
@@ -409,32 +342,6 @@ mod tests {
             (RunError::Failed(String::new()), exit::DISK),
         ] {
             assert_eq!(error.exit_code(), code, "{error}");
-        }
-        assert_eq!(RecoverError::Rows(corrupt()).exit_code(), exit::STATE_DAMAGED);
-        assert_eq!(RecoverError::Rows(io()).exit_code(), exit::DISK);
-    }
-
-    #[test]
-    fn unknown_alarm_means_newer_version() {
-        for (key, code) in [(&b"\x10\x09"[..], exit::NEWER_FORMAT), (b"\xff", exit::STATE_DAMAGED)]
-        {
-            let error =
-                RestoreError { table: crate::logic::state_machine::Table::Alarms, key: key.into() };
-            assert_eq!(RecoverError::from(error).exit_code(), code);
-        }
-    }
-
-    #[test]
-    fn damaged_or_missing_store_has_own_exit_code() {
-        let failed = |fault| OpenError::Failed { path: PathBuf::new(), action: "open", fault };
-        for (error, code) in [
-            (OpenError::Missing { path: PathBuf::new() }, exit::STATE_DAMAGED),
-            (failed(Fault::Damaged(String::new())), exit::STATE_DAMAGED),
-            (failed(Fault::Format(9)), exit::NEWER_FORMAT),
-            (failed(Fault::Io(std::io::ErrorKind::StorageFull.into())), exit::DISK),
-        ] {
-            let text = error.to_string();
-            assert_eq!(RecoverError::from(error).exit_code(), code, "{text}");
         }
     }
 }

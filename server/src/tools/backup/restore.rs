@@ -11,19 +11,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 
-use crate::config::process_memory;
 use crate::logic::auth::AuthStore;
 use crate::logic::consensus::{ConfState, HardState};
 use crate::logic::mvcc::{Row, RowKey};
 use crate::logic::state_machine::{Inventory, PastCompactions, Table, TableRow};
-use crate::member::runtime::bump::bumped;
-use crate::member::runtime::recovery::identity;
-use crate::member::runtime::{RecoverError, Setup};
+use crate::process_memory;
 use crate::storage::backup::{Image, ImageError, Records};
 use crate::storage::data_dir::{DataDir, Identity, RESTORED_FROM, USERS_LEVEL};
 use crate::storage::etcd::{has_lost_users, read_users, read_value, without_checkpoint};
 use crate::storage::fs::SharedFs;
 use crate::storage::index_file;
+use crate::storage::recovery::bump::bumped;
+use crate::storage::recovery::{RecoverError, Setup, identity};
 use crate::storage::state::{
     self, Compression, Fault, ReceiveError, StateHead, StatePart, StateReceiver,
 };

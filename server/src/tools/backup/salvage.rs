@@ -11,16 +11,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::config::ETCD_CLUSTER_VERSION;
+use crate::etcd_version::ETCD_CLUSTER_VERSION;
 use crate::logic::consensus::EntryKind;
 use crate::logic::mvcc::read::View;
 use crate::logic::mvcc::{KeySpace, Limits, Revision, Rows, StoredRevisions};
 use crate::logic::state_machine::{Request, Restored};
-use crate::member::runtime::RecoverError;
-use crate::member::runtime::recovery::{Progress, Report, Reporter, add_rows, attach_keys};
 use crate::storage::backup::Backup;
 use crate::storage::data_dir::{DataDir, Identity, USERS_LEVEL};
 use crate::storage::fs::SharedFs;
+use crate::storage::recovery::{Progress, RecoverError, Report, Reporter, add_rows, attach_keys};
 use crate::storage::state::{
     self, OpenError, Opened, ReadableRows, RowSum, StateStore, StoreOptions,
 };

@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use quorate_server::logic::replica::Capture;
-use quorate_server::member::runtime::RecoverError;
 use quorate_server::member::runtime::handle::{Handle, RequestError};
 use quorate_server::member::runtime::repair::{Attempt, DonorSearch, Installation, SearchStep};
+use quorate_server::storage::recovery::RecoverError;
 use quorate_server::storage::state::{ReceiveError, StateReceiver, StateSource};
 
 use super::repairs::FORCED;

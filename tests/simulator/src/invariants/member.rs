@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use quorate_server::logic::mvcc::Sizes;
-use quorate_server::member::runtime::Report;
+use quorate_server::storage::recovery::Report;
 
 use super::Violation;
 use super::exits::DiskFaults;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use quorate_server::member::runtime::repair::{DonorSearch, End, Marker, Monitor, Start};
-use quorate_server::member::runtime::{Progress, Recovered};
 use quorate_server::storage::data_dir::exit;
+use quorate_server::storage::recovery::{Progress, Recovered};
 
 use super::Node;
 use super::faults::ProcessEnd;

@@ -16,7 +16,7 @@ use super::args::{all, flag, integer, is_set, words};
 use super::client::Client;
 use super::output::Output;
 use super::{Failure, say};
-use crate::config::time_ms;
+use crate::text::time_ms;
 use crate::tools::backup::archive::{Target, time_text};
 use crate::tools::undo::{
     Change, DENIED, EarlyCompaction, Obstacle, Plan, Revert, RevertRequest, Selection, Spool,

@@ -13,8 +13,8 @@ use http::{HeaderValue, Method, Response, StatusCode, Uri};
 use parking_lot::Mutex;
 
 use crate::config::versions_json;
-use crate::member::runtime::Progress;
 use crate::member::runtime::handle::Handle;
+use crate::storage::recovery::Progress;
 use crate::telemetry::Metrics;
 use health::{Probe, Query};
 

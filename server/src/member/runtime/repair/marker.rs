@@ -9,8 +9,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::member::runtime::{RecoverError, Setup};
 use crate::storage::data_dir::{read_whole, write_whole};
+use crate::storage::recovery::{RecoverError, Setup};
 
 /// Damage so soon after a repair shows a failing disk, in seconds.
 const RELAPSE_S: u64 = 24 * 3600;

@@ -43,12 +43,12 @@ mod sector;
 mod start;
 mod turn;
 
-use super::recovery::failed;
-use super::{RecoverError, RunError, Setup};
+use super::RunError;
 use crate::logic::consensus::HardState;
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
 use crate::storage::index_file;
+use crate::storage::recovery::{RecoverError, Setup, failed};
 use crate::storage::state::{self, OpenError, StateHead};
 use crate::storage::wal::{Position, Wal, WalContents, WalError};
 

@@ -16,8 +16,9 @@ use std::time::Duration;
 use super::marker::remember_peers;
 use super::sector::{Examined, examine};
 use super::{End, Marker, NO_SPACE, RELAPSE, StoreReport};
+use crate::member::runtime::RunError;
 use crate::member::runtime::handle::Handle;
-use crate::member::runtime::{RecoverError, RunError, Setup};
+use crate::storage::recovery::{RecoverError, Setup};
 
 /// The time between two rounds of a member, and of one that has announced its restart.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);

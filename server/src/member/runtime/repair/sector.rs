@@ -11,8 +11,8 @@
 use std::io;
 use std::ops::Range;
 
-use crate::member::runtime::Setup;
 use crate::storage::fs::{OpenMode, is_storage_full};
+use crate::storage::recovery::Setup;
 use crate::storage::state::may_be_bad_sector;
 
 /// The most bytes of one read. A corrupt page number can name gigabytes.

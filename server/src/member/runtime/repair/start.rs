@@ -9,11 +9,11 @@ use super::marker::known_peers;
 use super::sector::{Examined, examine};
 use super::{End, Marker, NO_SPACE, RELAPSE};
 use crate::logic::state_machine::Member;
-use crate::member::runtime::recovery::failed;
-use crate::member::runtime::{
-    Progress, RecoverError, Recovered, RunError, Setup, recover, survivor,
-};
+use crate::member::runtime::RunError;
 use crate::storage::data_dir::DataDir;
+use crate::storage::recovery::{
+    Progress, RecoverError, Recovered, Setup, failed, recover, survivor,
+};
 use crate::storage::state::{Fault, OpenError, verify_pages};
 
 /// The longest wait for a donor in one process. A survivor waits for this member meanwhile.

@@ -5,7 +5,7 @@ use super::format::TimelineId;
 use super::model::{Located, Scope, State, Target};
 use super::reader::Reader;
 use super::store::Archive;
-use crate::config;
+use crate::text;
 
 /// A restorable revision.
 pub(crate) struct Point<'a> {
@@ -103,7 +103,7 @@ async fn list_for<'a>(
 ) -> Result<Reader<'a>, ArchiveError> {
     let Target::Time(text) = target else { return Reader::list(archive).await };
     let intact = Reader::list_intact(archive).await?;
-    let time_ms = config::time_ms(text).unwrap_or(-1);
+    let time_ms = text::time_ms(text).unwrap_or(-1);
     let mut ranges = [intact.outline().ranges(), intact.outline().disputed()].concat();
     ranges.retain(|range| chosen.is_none_or(|id| id == range.timeline.id));
     let is_offered = ranges.iter().any(|range| range.span.contains(time_ms));

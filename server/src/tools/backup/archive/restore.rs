@@ -17,8 +17,8 @@ use super::replay::Report;
 use super::store::blocking;
 use crate::logic::mvcc::Row;
 use crate::logic::state_machine::{Table, TableRow};
-use crate::member::runtime::Setup;
 use crate::storage::etcd::{lease_record, read_users};
+use crate::storage::recovery::Setup;
 use crate::storage::state::{StatePart, StateReceiver};
 use crate::tools::backup::restore::{
     BackupRestoreError, Checksum, Extent, PARTS_AHEAD, ROWS_PER_PART, RestoreOptions, Restored,

@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use quorate_proto::jobs::{Fault, exit};
 
 use crate::config::ConfigError;
-use crate::member::runtime::RecoverError;
 use crate::storage::backup::ImageError;
 use crate::storage::fs::is_storage_full;
+use crate::storage::recovery::RecoverError;
 use crate::tools::backup::BackupRestoreError;
 use crate::tools::backup::archive::ArchiveError;
 use crate::tools::backup::encryption::DecryptError;

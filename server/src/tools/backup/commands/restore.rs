@@ -12,7 +12,7 @@ use super::error::{SnapshotError, archive_failed, cannot_open};
 use super::lineage::{Restore, Successor};
 use super::retry::{self, Content, Created, RestoreAttempt};
 use super::snapshots::{fetch_marked, open, warn_of_marks};
-use crate::member::runtime::Setup;
+use crate::storage::recovery::Setup;
 use crate::tools::backup::archive::{Archive, ArchiveError, Point, Target, TimelineId};
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::{LocalFile, Location};

@@ -18,7 +18,7 @@ use super::restore::{NewMember, say_restored};
 use super::retry::{Created, RestoreAttempt};
 use super::snapshots::{archive_at, fetch, verify};
 use crate::logic::mvcc::Row;
-use crate::member::runtime::Setup;
+use crate::storage::recovery::Setup;
 use crate::text::escaped;
 use crate::tools::backup::archive::{Archive, ArchiveError, Point, Target};
 use crate::tools::backup::encryption::Keyring;

@@ -24,7 +24,7 @@ use tokio::time::{Sleep, sleep, timeout};
 
 use super::object::{warn, without_details};
 use super::retry::{Backoff, ErrorResponse, NoProgress, PATIENCE, SHORT_LIMIT, is_transient};
-use crate::telemetry::root_cause;
+use crate::text::root_cause;
 
 /// The unit in which the progress of an upload is visible.
 const CHUNK_BYTES: usize = 32 << 10;

@@ -42,7 +42,7 @@ use super::retry::{ErrorResponse, NoProgress, PATIENCE, find_cause};
 use super::upload::{FailedManifest, ManifestRead, SnapshotObject, is_uploaded};
 use super::variables::{self, AZURE, GCS, Provider, S3};
 use super::{LocationError, Manifest, Progress, Retries, StoreRefusal, manifest};
-use crate::telemetry::root_cause;
+use crate::text::root_cause;
 
 const PART_BYTES_MIN: u64 = 8 << 20;
 /// The limit of S3 for one upload.

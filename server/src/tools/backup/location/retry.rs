@@ -24,7 +24,7 @@ use http::StatusCode;
 use object_store::client::{HttpError, HttpErrorKind};
 use parking_lot::Mutex;
 
-use crate::telemetry::root_cause;
+use crate::text::root_cause;
 
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(4);

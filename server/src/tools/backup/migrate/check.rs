@@ -6,11 +6,11 @@ use std::path::Path;
 use super::{Goal, MigrateError, Migration, space, swap};
 use crate::logic::mvcc::{KeySpace, Row};
 use crate::logic::state_machine::{Restored, Table, TableRow};
-use crate::member::runtime::Setup;
 use crate::storage::backup::ImageError;
 use crate::storage::data_dir::{ETCD_MIGRATION, exit};
 use crate::storage::etcd::{EtcdError, EtcdMember, V2Data};
 use crate::storage::os_fs::check_writable;
+use crate::storage::recovery::Setup;
 use crate::storage::state::{Compression, Encoder};
 use crate::tools::backup::restore::{Contents, RestoreOptions, revision_of};
 

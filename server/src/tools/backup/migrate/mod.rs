@@ -17,13 +17,12 @@ use self::swap::Swap;
 use super::BackupRestoreError;
 use super::restore::{Contents, RestoreOptions};
 use crate::logic::state_machine::Inventory;
-use crate::member::runtime::recovery::identity;
-use crate::member::runtime::{RecoverError, Setup};
 use crate::platform;
 use crate::storage::data_dir::{
     DataDir, DataDirError, FIRST_LEVEL, Identity, RESTORED_FROM, USERS_LEVEL, exit,
 };
 use crate::storage::etcd::{EtcdError, EtcdMember};
+use crate::storage::recovery::{RecoverError, Setup, identity};
 use crate::storage::state::Compression;
 use crate::storage::wal::{Position, Wal};
 

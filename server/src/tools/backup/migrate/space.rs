@@ -8,10 +8,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use super::MigrateError;
-use crate::member::runtime::Setup;
 use crate::storage::data_dir::ETCD_MIGRATION;
 use crate::storage::etcd::EtcdMember;
 use crate::storage::free_space::FreeSpace;
+use crate::storage::recovery::Setup;
 use crate::storage::state::Compression;
 
 const MIB: u64 = 1 << 20;

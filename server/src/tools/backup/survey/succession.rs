@@ -30,7 +30,7 @@ use quorate_proto::targets::RESTORED_REVISIONS;
 use super::choice::Lineage;
 use super::contents::{Backup, Survey};
 use super::records::{RestoreRecord, record};
-use crate::member::runtime::bump::is_survivor_cluster_id;
+use crate::storage::recovery::bump::is_survivor_cluster_id;
 use crate::tools::backup::archive::ArchiveError;
 use crate::tools::backup::location::{Folder, Location};
 

@@ -8,7 +8,7 @@ use super::order::{Head, Scope};
 use super::planner::ANY_BASE;
 use super::refusal::{nearest, no_timeline, refusal};
 use super::timeline::{Range, Timeline};
-use crate::config;
+use crate::text;
 use crate::tools::backup::archive::error::ArchiveError;
 use crate::tools::backup::archive::format::{End, TimelineId, time_text};
 
@@ -256,7 +256,7 @@ impl Graph {
         let ranges =
             chosen.map_or_else(|| self.outline.ranges(), |_| self.outline.ranges_of(timelines[0]));
         let ends = || ranges.iter().flat_map(|range| [range.span.from_ms, range.span.to_ms]);
-        let time_ms = config::time_ms(text).map_err(|error| {
+        let time_ms = text::time_ms(text).map_err(|error| {
             let [first, last] = [ends().min(), ends().max()].map(|end| time_text(end.unwrap_or(0)));
             ArchiveError::Refused(format!(
                 "{text:?} is not a time with a zone ({error}); the restorable times lie between {first} and {last}"

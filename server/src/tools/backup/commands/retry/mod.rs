@@ -48,9 +48,9 @@ pub(super) use self::restore::Content;
 pub(crate) use self::restore::{Created, RestoreAttempt, RestoreJob};
 pub(super) use self::save::{EarlierSave, PendingBase, SaveAttempt};
 use super::Host;
-use crate::member::runtime::RecoverError;
 use crate::storage::backup::DIGEST_BYTES;
 use crate::storage::data_dir::DataDirError;
+use crate::storage::recovery::RecoverError;
 
 /// Twice the default grace period of a pod. A data directory that stays locked for longer has a running member.
 const DATA_DIR_WAIT_MAX: Duration = Duration::from_secs(60);

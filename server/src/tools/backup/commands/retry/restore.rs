@@ -34,10 +34,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{DATA_DIR_WAIT_MAX, repeat_while_locked};
-use crate::member::runtime::{RecoverError, Setup};
 use crate::storage::backup::DIGEST_BYTES;
 use crate::storage::data_dir::{DataDir, Identity, MadeWith, read_whole, write_whole};
 use crate::storage::fs::SharedFs;
+use crate::storage::recovery::{RecoverError, Setup};
 use crate::storage::wal::{Position, Wal};
 use crate::tools::backup::archive::{Archive, Point, TimelineId};
 use crate::tools::backup::commands::Host;

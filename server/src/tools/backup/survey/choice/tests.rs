@@ -3,7 +3,7 @@
 use quorate_proto::targets::RESTORED_REVISIONS;
 
 use super::*;
-use crate::member::runtime::bump::survivor_cluster_id;
+use crate::storage::recovery::bump::survivor_cluster_id;
 use crate::tools::backup::survey::contents::Defect;
 use crate::tools::backup::survey::{RestoreRecord, succession};
 

@@ -10,7 +10,11 @@
 //!    If a majority of the members was lost, a [`survivor`] first ends the log with entries that leave it alone.
 //!    If its cluster had other voters, it then takes the [`bump`] of its revision, and begins again at step 2.
 //!
-//! This file starts no threads and reads no clock, so that the simulator can use it too.
+//! This folder starts no threads and reads no clock, so the simulator and the backup commands can use it too.
+
+pub(crate) mod bump;
+mod error;
+pub(crate) mod survivor;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,7 +22,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
-use super::{RecoverError, bump, survivor};
 use crate::logic::consensus::{self, Entry, EntryKind, bootstrap_entries};
 use crate::logic::lease::Lessor;
 use crate::logic::mvcc::read::View;
@@ -34,6 +37,8 @@ use crate::storage::state::{
     self, OpenError, Opened, RowSum, StateStore, StoreOptions, check_count,
 };
 use crate::storage::wal::{Metadata, Wal, WalOptions};
+
+pub use error::RecoverError;
 
 /// The most rows in one read of the state store.
 const SCAN_ROWS: usize = 4096;
@@ -297,7 +302,7 @@ pub(crate) fn identity(setup: &Setup) -> Identity {
 }
 
 /// Returns the cluster ID in the files of the data directory, which a survivor does not change.
-pub(super) fn files_cluster_id(setup: &Setup, data_dir: &DataDir) -> u64 {
+pub(crate) fn files_cluster_id(setup: &Setup, data_dir: &DataDir) -> u64 {
     data_dir.identity().map_or(setup.cluster_id, Identity::files_cluster_id)
 }
 
@@ -327,7 +332,7 @@ fn install_received(
     Ok(opened)
 }
 
-pub(super) fn failed(path: PathBuf, action: &'static str, fault: state::Fault) -> OpenError {
+pub(crate) fn failed(path: PathBuf, action: &'static str, fault: state::Fault) -> OpenError {
     OpenError::Failed { path, action, fault }
 }
 

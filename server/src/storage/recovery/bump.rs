@@ -29,8 +29,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quorate_proto::targets::RESTORED_REVISIONS;
+
 use super::{RecoverError, Recovered, Setup};
-use crate::config::{ETCD_CLUSTER_VERSION, RESTORED_REVISIONS};
+use crate::etcd_version::ETCD_CLUSTER_VERSION;
 use crate::logic::consensus::{ConfState, Entry, EntryKind, HardState};
 use crate::logic::mvcc::Rows;
 use crate::logic::mvcc::read::{ReadError, View};
