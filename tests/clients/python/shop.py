@@ -25,14 +25,16 @@ COUNT_KEY = b"shop/count"
 LEASE_SECONDS = 60
 DEADLINE_SECONDS = 2
 SERVICE_CONFIG = {
-    # gRPC avoids a cut-off member. Set HEALTH_SERVICE to "" for etcd, or if any member is older than 0.6.
+    # gRPC connects to every address of the DNS name, instead of only the first.
     "loadBalancingConfig": [{"round_robin": {}}],
+    # gRPC avoids a cut-off member. Set HEALTH_SERVICE to "" for etcd, which lacks this service.
     "healthCheckConfig": {"serviceName": os.environ.get("HEALTH_SERVICE", "quorum")},
+    # A call waits for a usable connection until its deadline.
     "methodConfig": [{"name": [{}], "waitForReady": True}],
 }
 OPTIONS = [
     ("grpc.service_config", json.dumps(SERVICE_CONFIG)),
-    # Keepalives close the connection to a frozen member.
+    # Keepalives close the connection to a frozen member, also while a watch is idle.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 2_000),
     ("grpc.http2.ping_timeout_ms", 2_000),
