@@ -10,6 +10,17 @@
 //!
 //! The kubelet writes its files again for each pod, and after a reboot. Their times would revive a spent request.
 //! Inode numbers and change times are unsafe too: a remount or a `chown` can change them.
+//!
+//! # Making a request
+//!
+//! The files replace `--force-new-cluster` for a supervisor, such as the operator, that cannot easily change flags during an
+//! outage. `--start-dir` requires `--join` with the members' peer URLs. Only one member may get the request, and only if the
+//! other disks are gone for good, because members that return later continue as a second cluster.
+//!
+//! 1. Write a text that was never used before, such as the date and time, into `recover-id`.
+//! 2. Write the cluster ID from `snapshot last-entry` and the survivor's name into `recover`, as in `d2545166ae5683c4 a`.
+//! 3. Restart the member. It first looks for its former peers, and logs `left the lost cluster` if it continues alone.
+//! 4. Delete `recover` first, and then `recover-id`. In the other order, the member could mistake the old request for a new one.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};

@@ -12,6 +12,10 @@
 //!
 //! All that is right only if the backup and the cluster share one history, which [`check_snapshot`] verifies as far as
 //! it can.
+//!
+//! The cluster may have compacted revisions between the backup and the deletion, and an archive may have a hole. The command
+//! then writes the best known values, and fails. If the backup has nothing to bring back, the mistake may lie in that period,
+//! so the command writes nothing, even if the cluster's history has a later deletion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};

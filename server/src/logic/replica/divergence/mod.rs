@@ -21,6 +21,14 @@
 //! A member that has received a state snapshot has inherited any mistake of its donor. If the two counted as two votes, a
 //! wrong leader could outvote the only right member. So the receiver stores that its state is a copy, and compares the hash of
 //! its keys with each other voter. It counts against a member only after the two had the same keys.
+//!
+//! # Limits
+//!
+//! A member is outvoted at most two seconds after a write. After a compaction, the members first need some seconds to hash
+//! their keys. A difference from before a member's last start is found only at the next compaction, and only if it concerns
+//! keys. Under heavy load, the same holds for the first 32 entries after a start.
+//!
+//! Members of release 0.8 take no part: they are never stopped, and never count towards a majority.
 
 mod checkpoints;
 mod lineage;

@@ -1,4 +1,4 @@
-//! Measures the figures of `docs/benchmarks.md` and of the README, and writes their tables and the picture.
+//! Measures the figures of the benchmarks, the measurements and the README, and writes their tables and the picture.
 //!
 //! `plan.yaml` names the runs and the rows. Each finished run leaves its samples in a file, so the same command resumes
 //! after an interruption. The pages change only when all runs have finished, with the same binaries on one kind of machine.
@@ -21,6 +21,7 @@ mod tables;
 
 const PROJECT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const PAGE: &str = "docs/benchmarks.md";
+const DETAILS_PAGE: &str = "docs/contributing/measurements.md";
 /// The beginning of the line of the page that names the binaries and the machine.
 const ORIGIN_START: &str = "**Build and hardware";
 pub const README_HEADING: &str = "Compared with etcd";
@@ -30,6 +31,8 @@ pub const README_HEADING: &str = "Compared with etcd";
 struct Plan {
     runs: BTreeMap<String, Run>,
     tables: Vec<Table>,
+    /// The tables that few users need, which stand on [`DETAILS_PAGE`].
+    details: Vec<Table>,
     headlines: Vec<RatioRow>,
 }
 
@@ -70,7 +73,7 @@ pub fn write(
     ensure!(failed.is_empty(), "these runs failed: {failed:?}; the same command repeats only them");
 
     let top = if scale.divisor == 1 { Path::new(PROJECT) } else { directory };
-    fs::create_dir_all(top.join("docs"))?;
+    fs::create_dir_all(top.join("docs/contributing"))?;
     for (name, text) in plan.pages(&results, &origin)? {
         let path = top.canonicalize()?.join(name);
         fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
@@ -86,7 +89,7 @@ impl Plan {
 
     /// Returns the figures that the tables take from a run.
     fn figures_of(&self, run: &str) -> impl Iterator<Item = &str> {
-        self.tables.iter().flat_map(move |table| table.figures_of(run))
+        self.tables.iter().chain(&self.details).flat_map(move |table| table.figures_of(run))
     }
 
     /// Refuses incomplete samples before they are stored, so that the next command takes them again.
@@ -101,25 +104,37 @@ impl Plan {
     }
 
     /// Returns the path and the new text of each file.
-    fn pages(&self, results: &Results, origin: &str) -> anyhow::Result<[(&str, String); 3]> {
+    fn pages(&self, results: &Results, origin: &str) -> anyhow::Result<[(&str, String); 4]> {
         let read = |name: &str| {
             let path = Path::new(PROJECT).join(name);
             fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
         };
         let page = read(PAGE)?;
         let former_origin = page.lines().find(|line| line.starts_with(ORIGIN_START));
-        let mut page = page.replace(former_origin.context("the page names no build")?, origin);
-        for section in self.tables.chunk_by(|one, next| one.heading == next.heading) {
-            let texts = section.iter().map(|table| table.render(results));
-            let texts = texts.collect::<anyhow::Result<Vec<_>>>()?;
-            page = tables::replace(&page, &section[0].heading, &texts)?;
-        }
+        let page = page.replace(former_origin.context("the page names no build")?, origin);
+        let page = with_tables(page, &self.tables, results)?;
+        let details = with_tables(read(DETAILS_PAGE)?, &self.details, results)?;
 
         let headlines = tables::headlines(&self.headlines, &self.runs, results)?;
         let readme = tables::replace(&read("README.md")?, README_HEADING, &[headlines])?;
         let picture = chart::bars(&chart::ratios(&readme, README_HEADING));
-        Ok([(PAGE, page), ("README.md", readme), ("docs/benchmarks.svg", picture)])
+        Ok([
+            (PAGE, page),
+            (DETAILS_PAGE, details),
+            ("README.md", readme),
+            ("docs/benchmarks.svg", picture),
+        ])
     }
+}
+
+/// Replaces the tables of `page` in each section that `planned` names.
+fn with_tables(mut page: String, planned: &[Table], results: &Results) -> anyhow::Result<String> {
+    for section in planned.chunk_by(|one, next| one.heading == next.heading) {
+        let texts = section.iter().map(|table| table.render(results));
+        let texts = texts.collect::<anyhow::Result<Vec<_>>>()?;
+        page = tables::replace(&page, &section[0].heading, &texts)?;
+    }
+    Ok(page)
 }
 
 /// Returns the line of the page that names the binaries and the machine.
@@ -198,10 +213,12 @@ mod tests {
             let samples = Samples { pairs: vec![(all(1.0), all(4.0))], null: Vec::new() };
             results.insert(name.clone(), samples);
         }
-        let [(_, page), (_, readme), (_, picture)] = plan.pages(&results, "new origin").unwrap();
+        let [(_, page), (_, details), (_, readme), (_, picture)] =
+            plan.pages(&results, "new origin").unwrap();
         assert!(page.contains("\nnew origin\n"));
         assert!(page.contains("| time of a backup | 1.0 s | 4.0 s | 0.25 |"));
         assert!(page.contains("| lease renewals | 1.0 a second | 4.0 a second | **0.25** |"));
+        assert!(details.contains("| CPU: puts in JSON | 1.0 µs | 4.0 µs | 0.25 |"));
         assert!(readme.contains("| time of a backup | 1 | 1.0 s | 4.0 s | 0.25 |"));
         assert_eq!(picture.matches(">0.25<").count(), plan.headlines.len());
     }

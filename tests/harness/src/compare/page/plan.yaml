@@ -86,39 +86,6 @@ tables:
       - ["puts in JSON", rate-gateway-put, rate, a second]
       - ["linearizable gets in JSON", rate-gateway-range, rate, a second]
       - ["updates of Leases, of 13,000 that are due", rate-node-leases, rate, a second]
-  - heading: Rates of small requests
-    ratios:
-      - ["CPU: puts to the leader", rate-leader-put, request_cpu, µs]
-      - ["CPU: puts to all members", rate-put, request_cpu, µs]
-      - ["CPU: linearizable gets", rate-range, request_cpu, µs]
-      - ["CPU: serializable gets", rate-serializable, request_cpu, µs]
-      - ["CPU: transactions of `stm`", rate-stm, request_cpu, µs]
-      - ["CPU: lease renewals", rate-keep-alive, request_cpu, µs]
-      - ["CPU: puts of one client", rate-lone-put, request_cpu, µs]
-      - ["CPU: linearizable gets of one client", rate-lone-range, request_cpu, µs]
-      - ["CPU: streamed ranges of 1,000 keys", rate-range-stream, request_cpu, µs]
-      - ["CPU: puts in JSON", rate-gateway-put, request_cpu, µs]
-      - ["CPU: linearizable gets in JSON", rate-gateway-range, request_cpu, µs]
-  - heading: Rates of small requests
-    ratios:
-      - ["p99: puts to the leader", rate-leader-put, request_p99, ms]
-      - ["p99: puts to all members", rate-put, request_p99, ms]
-      - ["p99: linearizable gets", rate-range, request_p99, ms]
-      - ["p99: serializable gets", rate-serializable, request_p99, ms]
-      - ["p99: transactions of `stm`", rate-stm, request_p99, ms]
-      - ["p99: lease renewals", rate-keep-alive, request_p99, ms]
-      - ["p99: puts of one client", rate-lone-put, request_p99, ms]
-      - ["p99: linearizable gets of one client", rate-lone-range, request_p99, ms]
-      - ["p99: streamed ranges of 1,000 keys", rate-range-stream, request_p99, ms]
-      - ["p99: puts in JSON", rate-gateway-put, request_p99, ms]
-      - ["p99: linearizable gets in JSON", rate-gateway-range, request_p99, ms]
-  - heading: Rates of small requests
-    ratios:
-      - [CPU per put with its 100 events, rate-watch, request_cpu, µs]
-      - [p99 from a put's response to its event, rate-watch, request_p99, ms]
-      - [CPU per update of a Lease, rate-node-leases, request_cpu, µs]
-      - [p99 of such an update, rate-node-leases, request_p99, ms]
-      - [p99 of their watcher's lag, rate-node-leases, node_watcher_p99, ms]
   - heading: Three members
     ratios:
       - ["CPU of 10,000 puts", put, put_cpu, s]
@@ -181,25 +148,6 @@ tables:
       - [state store without compression, pods-uncompressed, plain_pods_store, MiB]
       - ["state store of encrypted Pods, with compression", pods-uncompressed, encrypted_pods_store, MiB]
       - [CPU per update of encrypted Pods, pods-uncompressed, encrypted_pods_cpu, µs]
-  - heading: Kubernetes' largest clusters
-    ratios:
-      - ["catch-up of a new member with 1 GB, over a link of 20 MB/s", pods-catch-up, pods_catch_up, s]
-      - [catch-up of a killed leader's replacement with 3 GB, pods-replacement, replacement_time, s]
-      - [failed updates from the kill to the replacement, pods-replacement, replacement_failed, ""]
-      - [longest update meanwhile, pods-replacement, replacement_longest, ms]
-  - heading: Kubernetes' largest clusters
-    columns: [[Quorate, pods-sustained, ours]]
-    values:
-      - [failed updates, sustained_failed, ""]
-      - [p99 of an update, sustained_p99, ms]
-      - [longest update, sustained_longest, ms]
-      - [p99 of the watcher's lag, sustained_watcher_p99, ms]
-      - [longest compaction, sustained_compaction, s]
-      - [state store after 5 minutes, sustained_store_5, MiB]
-      - [state store after 10 minutes, sustained_store_10, MiB]
-      - [state store after 15 minutes, sustained_store_15, MiB]
-      - [peak of anonymous memory, sustained_memory, MiB]
-      - ["time from `kill -9` to the first read", sustained_start, s]
   - heading: A store like a cluster's
     ratios:
       - &backup [time of a backup, objects, backup_time, s]
@@ -215,6 +163,61 @@ tables:
     ratios:
       - ["time to restore values of 4,000 B", objects-4000, restore_time, s]
       - ["state store after restoring values of 4,000 B", objects-4000, restored_mib, MiB]
+
+# The tables of docs/contributing/measurements.md. A row that etcd wins belongs in `tables`.
+details:
+  - heading: CPU and latency of small requests
+    ratios:
+      - ["CPU: puts to the leader", rate-leader-put, request_cpu, µs]
+      - ["CPU: puts to all members", rate-put, request_cpu, µs]
+      - ["CPU: linearizable gets", rate-range, request_cpu, µs]
+      - ["CPU: serializable gets", rate-serializable, request_cpu, µs]
+      - ["CPU: transactions of `stm`", rate-stm, request_cpu, µs]
+      - ["CPU: lease renewals", rate-keep-alive, request_cpu, µs]
+      - ["CPU: puts of one client", rate-lone-put, request_cpu, µs]
+      - ["CPU: linearizable gets of one client", rate-lone-range, request_cpu, µs]
+      - ["CPU: streamed ranges of 1,000 keys", rate-range-stream, request_cpu, µs]
+      - ["CPU: puts in JSON", rate-gateway-put, request_cpu, µs]
+      - ["CPU: linearizable gets in JSON", rate-gateway-range, request_cpu, µs]
+  - heading: CPU and latency of small requests
+    ratios:
+      - ["p99: puts to the leader", rate-leader-put, request_p99, ms]
+      - ["p99: puts to all members", rate-put, request_p99, ms]
+      - ["p99: linearizable gets", rate-range, request_p99, ms]
+      - ["p99: serializable gets", rate-serializable, request_p99, ms]
+      - ["p99: transactions of `stm`", rate-stm, request_p99, ms]
+      - ["p99: lease renewals", rate-keep-alive, request_p99, ms]
+      - ["p99: puts of one client", rate-lone-put, request_p99, ms]
+      - ["p99: linearizable gets of one client", rate-lone-range, request_p99, ms]
+      - ["p99: streamed ranges of 1,000 keys", rate-range-stream, request_p99, ms]
+      - ["p99: puts in JSON", rate-gateway-put, request_p99, ms]
+      - ["p99: linearizable gets in JSON", rate-gateway-range, request_p99, ms]
+  - heading: CPU and latency of small requests
+    ratios:
+      - [CPU per put with its 100 events, rate-watch, request_cpu, µs]
+      - [p99 from a put's response to its event, rate-watch, request_p99, ms]
+      - [CPU per update of a Lease, rate-node-leases, request_cpu, µs]
+      - [p99 of such an update, rate-node-leases, request_p99, ms]
+      - [p99 of their watcher's lag, rate-node-leases, node_watcher_p99, ms]
+  - heading: Catch-up with large Pods
+    ratios:
+      - ["catch-up of a new member with 1 GB, over a link of 20 MB/s", pods-catch-up, pods_catch_up, s]
+      - [catch-up of a killed leader's replacement with 3 GB, pods-replacement, replacement_time, s]
+      - [failed updates from the kill to the replacement, pods-replacement, replacement_failed, ""]
+      - [longest update meanwhile, pods-replacement, replacement_longest, ms]
+  - heading: Thirty gigabytes of Pods
+    columns: [[Quorate, pods-sustained, ours]]
+    values:
+      - [failed updates, sustained_failed, ""]
+      - [p99 of an update, sustained_p99, ms]
+      - [longest update, sustained_longest, ms]
+      - [p99 of the watcher's lag, sustained_watcher_p99, ms]
+      - [longest compaction, sustained_compaction, s]
+      - [state store after 5 minutes, sustained_store_5, MiB]
+      - [state store after 10 minutes, sustained_store_10, MiB]
+      - [state store after 15 minutes, sustained_store_15, MiB]
+      - [peak of anonymous memory, sustained_memory, MiB]
+      - ["time from `kill -9` to the first read", sustained_start, s]
   - heading: Continuous backups
     columns: [[Quorate, archive, ours]]
     values:
