@@ -1,4 +1,4 @@
-// Package gitops checks the manual's health checks for Argo CD and Flux against statuses of the operator.
+// Package gitops checks the shipped health checks for Argo CD and Flux against statuses of the operator.
 package gitops
 
 import (
@@ -15,8 +15,8 @@ var (
 	failed      = expectation{"Degraded", "Failed"}
 )
 
-// expectations is the table of the page. A key is a kind with its true conditions, or for users and quotas the reason.
-// A paused cluster without any of those conditions has the key "Paused".
+// expectations is the table in `docs/kubernetes/gitops.md`. A key is a kind with its true conditions, or for users and
+// quotas the reason. A paused cluster without any of those conditions has the key "Paused".
 var expectations = map[string]expectation{
 	"QuorateCluster unreported":       progressing,
 	"QuorateCluster":                  progressing,
@@ -76,7 +76,7 @@ func TestSnippetsGiveTheDocumentedHealth(t *testing.T) {
 			}
 			health, message := argoHealth(t, found.object)
 			if actual := (expectation{health, fluxStatus(t, found)}); actual != expected {
-				t.Errorf("the snippets give %v instead of %v", actual, expected)
+				t.Errorf("the checks give %v instead of %v", actual, expected)
 			}
 			isQuoted := func(own condition) bool { return own.Message == message }
 			if !found.isStale() && !slices.ContainsFunc(found.Status.Conditions, isQuoted) {

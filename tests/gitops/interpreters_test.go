@@ -1,7 +1,7 @@
 package gitops
 
-// This file runs the manual's snippets as Argo CD and Flux do, with the interpreters that they use. The contracts are
-// those of `util/lua` in Argo CD 3.1, and of `runtime/cel` in fluxcd/pkg.
+// This file runs the files in `operator/gitops` as Argo CD and Flux do, with the interpreters that they use. The
+// contracts are those of `util/lua` in Argo CD 3.1, and of `runtime/cel` in fluxcd/pkg.
 
 import (
 	"os"
@@ -13,7 +13,10 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-const page = "../../docs/kubernetes/gitops.md"
+const (
+	argoFile = "../../operator/gitops/argocd-cm.yaml"
+	fluxFile = "../../operator/gitops/flux-kustomization.yaml"
+)
 
 func must(t *testing.T, err error) {
 	t.Helper()
@@ -30,23 +33,17 @@ func decode(t *testing.T, text string, into any) {
 	must(t, decoder.Decode(into))
 }
 
-// snippet returns the first YAML block below a heading of the page.
-func snippet(t *testing.T, heading string) string {
-	text, err := os.ReadFile(page)
+func readFile(t *testing.T, path string) string {
+	t.Helper()
+	text, err := os.ReadFile(path)
 	must(t, err)
-	_, section, _ := strings.Cut(string(text), "\n### "+heading+"\n")
-	_, rest, _ := strings.Cut(section, "```yaml\n")
-	block, _, isFound := strings.Cut(rest, "```")
-	if !isFound {
-		t.Fatalf("%s has no YAML block below the heading %q", page, heading)
-	}
-	return block
+	return string(text)
 }
 
 // argoHealth returns the health and the message that Argo CD would show.
 func argoHealth(t *testing.T, object map[string]any) (health, message string) {
 	var configMap struct{ Data map[string]string }
-	decode(t, snippet(t, "Argo CD"), &configMap)
+	decode(t, readFile(t, argoFile), &configMap)
 	var overrides map[string]map[string]string
 	decode(t, configMap.Data["resource.customizations"], &overrides)
 	group, _, _ := strings.Cut(object["apiVersion"].(string), "/")
@@ -104,7 +101,7 @@ func fluxStatus(t *testing.T, found fixture) string {
 			} `yaml:"healthCheckExprs"`
 		}
 	}
-	decode(t, snippet(t, "Flux"), &kustomization)
+	decode(t, readFile(t, fluxFile), &kustomization)
 	if !kustomization.Spec.Wait {
 		t.Fatal("without `wait`, Flux checks no object")
 	}
@@ -122,7 +119,7 @@ func fluxStatus(t *testing.T, found fixture) string {
 		}
 		return "InProgress"
 	}
-	t.Fatalf("%s has no expressions for %s", page, found.Kind)
+	t.Fatalf("%s has no expressions for %s", fluxFile, found.Kind)
 	return ""
 }
 
