@@ -1,4 +1,4 @@
-"""The scenario of suite.py that runs the commands of docs/production.md and of the pages on restores, as printed there."""
+"""The scenario of suite.py that runs the commands of the installation page and of the pages on restores, as printed there."""
 
 import json
 import os
@@ -29,15 +29,26 @@ from successors import lose
 
 NAME = "demo"
 SITE = f"{NAMESPACE}-manual"
-PAGES = ["production.md", "kubernetes/restore.md", "kubernetes/total-loss.md", "kubernetes/new-from-backup.md"]
+# A page with the headings between which this scenario runs every command. An empty heading is the start or the end.
+PARTS = [
+    ("install.md", "## Create a cluster", "## Before you store real data"),
+    ("backups.md", "### Run a schedule now", "### Retention"),
+    ("restore.md", "", ""),
+    ("total-loss.md", "", ""),
+]
 # A doubt needs a second site. The scenario `standby` makes that choice.
 LEFT_OUT = "quorate.io/start-from"
 SCRIPT_SECONDS_MAX = 600
 
 
+def part(page: str, start: str, end: str) -> str:
+    text = (TOP / "docs" / "kubernetes" / page).read_text()
+    return text[text.index(start) : text.index(end) if end else None]
+
+
 def blocks(language: str) -> list[str]:
-    """Returns the code blocks of all pages."""
-    text = "".join((TOP / "docs" / page).read_text() for page in PAGES)
+    """Returns the code blocks of all parts."""
+    text = "".join(part(page, start, end) for page, start, end in PARTS)
     return [textwrap.dedent(block) for block in re.findall(rf"```{language}\n(.*?) *```", text, re.DOTALL)]
 
 
@@ -55,7 +66,7 @@ def adapted(text: str, changes: dict[str, str]) -> str:
 
 
 class Reader:
-    """A shell with the charts, whose default namespace is the site. It answers each prompt with yes."""
+    """A shell with the charts and the samples, whose default namespace is the site. It answers each prompt with yes."""
 
     def __init__(self, directory: pathlib.Path) -> None:
         self.directory = directory
@@ -64,6 +75,7 @@ class Reader:
         self.lines = [line for script in self.scripts if LEFT_OUT not in script for line in script.splitlines()]
         self.unused = set(self.lines)
         (directory / "charts").symlink_to(TOP / "charts")
+        shutil.copytree(MANIFESTS, directory / "operator" / "manifests")
         (directory / "kubeconfig").write_text(kubectl("config", "view", "--minify", "--flatten"))
         self.shell(f"kubectl config set-context '{os.environ[CONTEXT]}' --namespace {SITE}")
 
@@ -116,7 +128,7 @@ def lose_release(reader: Reader) -> None:
     lose(NAME)
 
 
-def follow_checklist(reader: Reader, s3_url: str) -> None:
+def follow_installation(reader: Reader, s3_url: str) -> None:
     reader.run_block("age-keygen", {"=KEY_ID ": "=test ", "=KEY\n": "=testtest\n"})
     # Each further member would lengthen every restore.
     changes = {"replicas: 3": "replicas: 1", ", storageClassName: ssd": "", "continuous: {}": "continuous: {interval: 1s}"}
@@ -131,16 +143,12 @@ def follow_checklist(reader: Reader, s3_url: str) -> None:
     screen = reader.shell(f"kubectl quorate status {NAME}")
     check("a quota of 2Gi, on volumes of 10Gi" in screen, screen)
 
-    kubectl("apply", "-f", str(MANIFESTS / "user.yaml"), "-f", str(MANIFESTS / "quota.yaml"))
-    kubectl("wait", "--for=condition=Enforced", "--timeout=110s", "qu/shop", "qq/shop")
-    ctl(NAME, "put", "color", "red")
-    reader.save("restored.yaml", "name: restored", {"spec:\n": "spec:\n  replicas: 1\n"})
-    # The checklist deletes its second cluster at the end, so the commands of the other page run in between.
-    listing = "--keys-only --limit 10\n"
-    reading = only(reader.scripts, "restored -- get color")
-    reader.unused -= set(reading.splitlines())
-    words = reader.run_block("restored.yaml", {listing: f"{listing}{reading}\n"}).split()
-    check(words.count("color") == 2 and "red" in words, f"the rehearsal lacks the key: {words}")
+    reader.run_block("user.yaml")
+    rehearsal = reader.directory / "operator" / "manifests" / "rehearsal.yaml"
+    rehearsal.write_text(adapted(rehearsal.read_text(), {"replicas: 3": "replicas: 1"}))
+    words = reader.run_block("rehearsal.yaml").split()
+    check("color" in words and "red" in words, f"the rehearsal lacks the key: {words}")
+    reader.run_block("delete qc restored")
 
 
 def restore_from_archive(reader: Reader) -> None:
@@ -212,11 +220,11 @@ def return_by_plugin(reader: Reader) -> None:
 
 class ManualScenarios:
     def manual(self: Any) -> None:
-        """The commands of the production checklist and of the pages on restores work as printed."""
+        """The commands of the installation page and of the pages on restores work as printed."""
         check(self.s3, "this scenario needs --s3")
         with self.site(SITE), tempfile.TemporaryDirectory() as directory:
             reader = Reader(pathlib.Path(directory))
-            follow_checklist(reader, self.s3)
+            follow_installation(reader, self.s3)
             restore_from_archive(reader)
             restore_and_go_back(reader)
             return_by_from_newest(reader)
