@@ -51,7 +51,7 @@ jobs:
             ~/.cargo/registry/cache
             ~/.cache/quorate-ci/target
           # Without `restore-keys`, old builds cannot fill the disk.
-          key: target-ubuntu-24.04-${{ matrix.part }}-${{ hashFiles('Cargo.*', 'rust-toolchain.toml', 'tests/releases/list.txt', '.github/workflows/ci.yml') }}
+          key: target-ubuntu-24.04-${{ matrix.part }}-${{ hashFiles('Cargo.*', 'rust-toolchain.toml', 'tests/data/releases/list.txt', '.github/workflows/ci.yml') }}
       - name: Let the tests mount small disks
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run ${{ matrix.part }}

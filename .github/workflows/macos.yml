@@ -20,4 +20,4 @@ jobs:
             echo "$(brew --prefix "$formula")/libexec/gnubin" >> "$GITHUB_PATH"
           done
       - run: cargo build --locked --bin quorate
-      - run: .ci/demo target/debug/quorate
+      - run: .ci/releasing/demo target/debug/quorate

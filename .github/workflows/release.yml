@@ -52,7 +52,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: rustup toolchain install
-      - run: .ci/release-macos
+      - run: .ci/releasing/release-macos
       - uses: actions/upload-artifact@v6
         with:
           name: macos
@@ -70,7 +70,7 @@ jobs:
       - uses: actions/download-artifact@v7
         with:
           path: dist
-      - run: .ci/publish "$GITHUB_REF_NAME" "$IMAGE_REPOSITORY" dist
+      - run: .ci/releasing/publish "$GITHUB_REF_NAME" "$IMAGE_REPOSITORY" dist
         env:
           GH_TOKEN: ${{ github.token }}
           REGISTRY_USER: ${{ secrets.REGISTRY_USER }}

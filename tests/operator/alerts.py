@@ -33,7 +33,7 @@ NAME = "alerted"
 SMALL = "alerted-small"
 QUOTA_MIB = 1
 VALUE_BYTES = 30_000
-ETCD_RULES = TOP / "tests" / "alerts" / "etcd-thresholds.yaml"
+ETCD_RULES = TOP / "tests" / "hosts" / "alerts" / "etcd-thresholds.yaml"
 ETCD_JOB_PREFIX = f"etcd/{NAMESPACE}/"
 SCRAPE_SECONDS = 5
 # Replaces the `for` of every rule.

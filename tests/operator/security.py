@@ -412,7 +412,7 @@ class SecurityScenarios:
 
     def last_release(self):
         """This operator takes over the last release's cluster with TLS and users, upgrades it, and takes it back."""
-        commit = (TOP / "tests/releases/list.txt").read_text().split()[-1]
+        commit = (TOP / "tests/data/releases/list.txt").read_text().split()[-1]
         with tempfile.TemporaryDirectory() as old, contextlib.ExitStack() as undo:
             chart = released_chart(commit, self.last_image, old)
             helm("upgrade", "--install", *chart)

@@ -55,7 +55,7 @@ def settled_work():
 class TakeoverScenarios:
     def last_operator(self):
         """An upgrade from the last release's operator restarts no member or archiver, and repeats no Job."""
-        commit = (TOP / "tests/releases/list.txt").read_text().split()[-1]
+        commit = (TOP / "tests/data/releases/list.txt").read_text().split()[-1]
         with tempfile.TemporaryDirectory() as old, contextlib.ExitStack() as undo:
             helm("upgrade", "--install", *released_chart(commit, self.last_image, old))
             pki.write("inherited-key", {"key": OLD_KEY})

@@ -58,7 +58,7 @@ SYSTEM = f"{NAMESPACE}-system"
 
 
 def last_commit() -> str:
-    return (TOP / "tests/releases/list.txt").read_text().split()[-1]
+    return (TOP / "tests/data/releases/list.txt").read_text().split()[-1]
 
 
 def await_reconciles(names: list[str]) -> None:

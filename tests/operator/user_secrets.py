@@ -267,7 +267,7 @@ class UserSecretScenarios:
     def export_rollback(self: Any) -> None:
         """An operator for all namespaces needs no Role. The last release leaves the export usable, and an upgrade resumes it."""
         name, user = "returner", "traveller"
-        commit = (TOP / "tests/releases/list.txt").read_text().split()[-1]
+        commit = (TOP / "tests/data/releases/list.txt").read_text().split()[-1]
         with namespace(user) as site, tempfile.TemporaryDirectory() as old, contextlib.ExitStack() as undo:
             undo.callback(self.install)
             self.install(NAMESPACE, "watchNamespace=")

@@ -1,8 +1,8 @@
 //! Runs this version together with the binary of the last release, and checks that it refuses releases 0.7 and 0.1.
 //!
 //! ```sh
-//! export QUORATE_RELEASED=$(tests/releases/build)
-//! export QUORATE_RELEASED_0_1=$(tests/releases/build 164a0e3) QUORATE_RELEASED_0_7=$(tests/releases/build 6461eb0)
+//! export QUORATE_RELEASED=$(tests/data/releases/build)
+//! export QUORATE_RELEASED_0_1=$(tests/data/releases/build 164a0e3) QUORATE_RELEASED_0_7=$(tests/data/releases/build 6461eb0)
 //! cargo test --workspace --test upgrade
 //! ```
 //!
@@ -61,16 +61,16 @@ fn binary_in(variable: &str, build: &str) -> anyhow::Result<PathBuf> {
 }
 
 fn released() -> anyhow::Result<PathBuf> {
-    binary_in("QUORATE_RELEASED", "tests/releases/build")
+    binary_in("QUORATE_RELEASED", "tests/data/releases/build")
 }
 
 /// Release 0.1 is the only release without process IDs.
 fn release_0_1() -> anyhow::Result<PathBuf> {
-    binary_in("QUORATE_RELEASED_0_1", "tests/releases/build 164a0e3")
+    binary_in("QUORATE_RELEASED_0_1", "tests/data/releases/build 164a0e3")
 }
 
 fn release_0_7() -> anyhow::Result<PathBuf> {
-    binary_in("QUORATE_RELEASED_0_7", "tests/releases/build 6461eb0")
+    binary_in("QUORATE_RELEASED_0_7", "tests/data/releases/build 6461eb0")
 }
 
 /// Restarts a member with another binary.

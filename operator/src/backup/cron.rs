@@ -3,7 +3,7 @@
 //! Kubernetes starts the runs, by default in a time zone that the operator does not know. The gap does not depend on it.
 //!
 //! Cron parsers disagree, above all on how the day of the month and the weekday combine. This one follows `ParseStandard`
-//! of `robfig/cron`, which Kubernetes uses. `tests/cron` compares the two on random expressions.
+//! of `robfig/cron`, which Kubernetes uses. `tests/data/cron` compares the two on random expressions.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn gaps_are_those_of_kubernetes() {
-        for line in include_str!("../../../tests/cron/gaps.txt").lines() {
+        for line in include_str!("../../../tests/data/cron/gaps.txt").lines() {
             let (gap_s, schedule) = line.split_once(' ').unwrap();
             assert_eq!(search_gap_s(schedule), gap_s.parse().ok(), "{schedule}");
         }

@@ -1,4 +1,4 @@
-//! Reads the Jobs, pods and nodes that `tests/kube/jobs.py` has recorded from real controllers.
+//! Reads the Jobs, pods and nodes that `tests/kubernetes/kube/jobs.py` has recorded from real controllers.
 
 use std::collections::BTreeMap;
 

@@ -129,7 +129,7 @@ fn archive_restores_the_model_or_refuses() {
 
 #[test]
 fn archive_scripts_keep_their_claims() {
-    for script in include_str!("../../archive-scripts.txt").split("\n\n").skip(1) {
+    for script in include_str!("../archive-scripts.txt").split("\n\n").skip(1) {
         let (claim, steps) = script.split_once('\n').unwrap();
         let mut log = String::new();
         let outcome = run_script(steps, 1, &mut |line| log += &format!("{line}\n"));

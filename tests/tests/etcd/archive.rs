@@ -1,6 +1,6 @@
 //! The archiver follows etcd, and its archive restores to Quorate.
 
-#[path = "../process/archive/fixture.rs"]
+#[path = "../process/backup/archive/fixture.rs"]
 #[allow(dead_code)] // The other target uses the rest.
 mod fixture;
 

@@ -1,7 +1,7 @@
 //! Archives that this version shares with the last release.
 
 #[allow(dead_code, reason = "the process tests use the rest")]
-#[path = "../process/archive/fixture.rs"]
+#[path = "../process/backup/archive/fixture.rs"]
 mod fixture;
 
 use anyhow::Context as _;

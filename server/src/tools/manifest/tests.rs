@@ -1,4 +1,4 @@
-//! Stored objects, hostile values and limits. `tests/kube/objects.py` compares all kinds with kubectl.
+//! Stored objects, hostile values and limits. `tests/kubernetes/kube/objects.py` compares all kinds with kubectl.
 
 use prost::encoding::{WireType, encode_key, encode_varint};
 use quorate_proto::shell::is_printable;

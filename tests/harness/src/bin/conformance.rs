@@ -12,7 +12,7 @@ use quorate_harness::conformance::session::Session;
 use quorate_harness::conformance::{ids, report};
 use quorate_harness::process::{Program, locate};
 
-/// Sends the requests of tests/conformance to a server, and compares its replies with those that a real etcd gave.
+/// Sends the requests of tests/data/conformance to a server, and compares its replies with those that a real etcd gave.
 ///
 /// Each case begins with the deletion of all keys and leases. So the command refuses a running server that holds keys.
 #[derive(Debug, Parser)]

@@ -1,4 +1,4 @@
-//! Records the data and the interfaces of a release. `tests/releases/add` runs this binary.
+//! Records the data and the interfaces of a release. `tests/data/releases/add` runs this binary.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use quorate_harness::release::{
 /// This key protects nothing else.
 const KEY: &str = "AGE-SECRET-KEY-170J9FZKQ3D5PLLHASMFJGUW0EVFX8L900AGNM3M9JPAVVKNU33CSC2Y7YW";
 
-/// Records the data and the interfaces of a release in tests/releases.
+/// Records the data and the interfaces of a release in tests/data/releases.
 #[derive(Parser)]
 struct Args {
     /// The short name of the released commit.

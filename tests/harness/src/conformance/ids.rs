@@ -1,4 +1,4 @@
-//! Compares the list of claims in `tests/conformance/ids.txt` with the claims that cases name.
+//! Compares the list of claims in `tests/data/conformance/ids.txt` with the claims that cases name.
 //!
 //! Each claim needs a case that runs on Quorate, or is marked `later` with the feature that is missing.
 

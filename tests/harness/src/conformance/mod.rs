@@ -1,6 +1,6 @@
 //! Transcripts of the etcd v3 API: requests, and the replies that a real etcd gave to them.
 //!
-//! A file in `tests/conformance/` holds cases. A case is a sequence of steps. A step is one or more commands, a line
+//! A file in `tests/data/conformance/` holds cases. A case is a sequence of steps. A step is one or more commands, a line
 //! of dashes, and the expected replies. Only `conformance --update` writes replies, from a real etcd.
 //!
 //! ```text

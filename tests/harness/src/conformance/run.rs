@@ -101,7 +101,7 @@ impl Outcome {
 
 /// Returns the folder of the cases in the source tree.
 pub fn folder() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("conformance")
+    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("data").join("conformance")
 }
 
 /// Reads all files of a folder except the list of claims.

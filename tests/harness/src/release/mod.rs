@@ -1,4 +1,4 @@
-//! Holds each version to the data and the interfaces of the releases in `tests/releases`.
+//! Holds each version to the data and the interfaces of the releases in `tests/data/releases`.
 //!
 //! ```text
 //! list.txt               the released commits, oldest first
@@ -42,7 +42,7 @@ use tempfile::TempDir;
 pub use self::client::Client;
 use crate::process::{Ports, Program, START_DEADLINE, Server, run_to_end};
 
-const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../releases");
+const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/releases");
 /// The first release had no clusters, and ran on smaller disks than later releases.
 const FIRST: &str = "d3d9c7d";
 /// Release 0.1 added clusters. It is the last release without users, TLS, migration and archives.

@@ -1,6 +1,6 @@
 //! Prints the path of the `protoc` in a dependency, for the variable `PROTOC`.
 //!
-//! The build script of etcd-client runs `protoc`. `.ci/clients` runs this program first, so that `protoc` need not be
+//! The build script of etcd-client runs `protoc`. `.ci/steps/clients` runs this program first, so that `protoc` need not be
 //! installed.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -31,7 +31,7 @@ const POLL: Duration = Duration::from_millis(500);
 const PAUSE_S: u64 = 10;
 /// The updates take at most this share of the rate at which the store was filled, so that a slow disk can carry them.
 const FILL_RATE_SHARE_MAX: f64 = 0.5;
-/// Names a directory for each member and one for the replacement, as `PATH` does. `tests/cloud/on_disks.py` sets it.
+/// Names a directory for each member and one for the replacement, as `PATH` does. `tests/bench/cloud/on_disks.py` sets it.
 const DISKS_VARIABLE: &str = "COMPARE_DISKS";
 
 /// Measures how long a learner behind a slow link needs to catch up with one member.

@@ -1,0 +1,191 @@
+//! Mistakes of new users, which must not pass in silence, and the commands of the manual that prevent them.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, ensure};
+use quorate_harness::login::Login;
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::{Ports, START_DEADLINE, Server};
+use quorate_harness::tool::{Ended, Tool};
+
+use crate::cluster::slow_disk::until;
+use crate::{Outcome, quorate};
+
+const AWAITS_QUORUM: &str = "the member runs, but waits for a quorum";
+
+fn run(endpoints: &str, line: &str) -> anyhow::Result<Ended> {
+    let tool = Tool { path: quorate().path, endpoints: endpoints.to_owned() };
+    tool.run(&line.split(' ').collect::<Vec<_>>(), "")
+}
+
+/// Returns the standard output of a command that must succeed.
+fn output(endpoints: &str, line: &str) -> anyhow::Result<String> {
+    let ended = run(endpoints, line)?;
+    ensure!(ended.code == Some(0), "{line}: {ended:?}");
+    Ok(ended.out)
+}
+
+#[test]
+fn misnamed_join_stops_only_a_first_start() -> Outcome {
+    let other = Server::start(&quorate())?;
+    let variable = format!("ETCD_JOIN={}", other.peer_url());
+    let program = quorate().wrapped(vec!["env".into(), variable.clone()]);
+    let mut refused = Server::spawn(&program, Ports::free()?)?;
+    ensure!(refused.wait_ended(START_DEADLINE)? == Some(1), "{}", refused.log());
+    let log = refused.log();
+    let (_, reason) = log.split_once("refusing to form another cluster").context(log.clone())?;
+    ensure!(reason.contains("did you mean QUORATE_JOIN?"), "{log}");
+    ensure!(!refused.data_dir().join("member").exists());
+
+    let snapshot = other.folder().join("saved.db");
+    output(&other.url(), &format!("snapshot save {}", snapshot.display()))?;
+    let restore = |data_dir: &Path| {
+        let mut command = Command::new("env");
+        command.arg(&variable).arg(quorate().path).args(["snapshot", "restore"]).arg(&snapshot);
+        ensure!(command.arg("--data-dir").arg(data_dir).output()?.status.success());
+        Ok(())
+    };
+    let restored = Server::start_on(&program, |data_dir, _| restore(data_dir))?;
+    ensure!(restored.log().contains("did you mean QUORATE_JOIN?"), "{}", restored.log());
+    Ok(())
+}
+
+#[test]
+fn missing_commands_point_to_the_binaries_of_etcd() -> Outcome {
+    let server = Server::start(&quorate())?;
+    for (line, code) in [
+        ("etcd gateway start --endpoints=a:2379", 2),
+        ("etcd grpc-proxy start --help", 2),
+        ("help grpc-proxy", 2),
+        ("gateway", 2),
+        ("ctl check datascale --load s --auto-compact", 1),
+        ("etcdctl --user root check datascale", 1),
+    ] {
+        let ended = run(&server.url(), line)?;
+        ensure!(ended.code == Some(code) && ended.out.is_empty(), "{line}: {ended:?}");
+        ensure!(ended.errors.contains("binary, which works with Quorate"), "{line}: {ended:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn wildcard_in_a_quota_draws_a_warning() -> Outcome {
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, "quotas: [{prefix: shop/*, keys: 1}]")?;
+    let flag = format!("--quorate-quota-file={}", file.path().display());
+    let mut server = Server::start(&quorate().with(&[&flag]))?;
+    server.wait_log("a prefix has no wildcards", START_DEADLINE)?;
+    let listed = run(&server.url(), "ctl quotas")?;
+    ensure!(listed.code == Some(0) && !listed.out.contains("wildcards"), "{listed:?}");
+    ensure!(listed.errors.contains("no wildcards, so the quota for \"shop/*\""), "{listed:?}");
+
+    // The prefix still applies to the keys that have the asterisk.
+    output(&server.url(), "ctl put shop/* 1")?;
+    until("the warning ends", || Ok(run(&server.url(), "ctl quotas")?.errors.is_empty()))?;
+    std::fs::write(&file, "quotas: [{prefix: reloaded/*, keys: 1}]")?;
+    server.wait_log("reloaded/*", START_DEADLINE)
+}
+
+/// Returns a cluster of which only member 0 has come back from a power cut.
+fn after_power_cut() -> anyhow::Result<Cluster> {
+    let mut cluster = Cluster::start_direct(&quorate(), 3)?;
+    Login::anonymous(&cluster[0].url())?.put("key", "value")?;
+    (0..3).try_for_each(|member| cluster.kill(member))?;
+    cluster.respawn(0)?;
+    until("the member takes calls", || {
+        Ok(run(&cluster[0].url(), "ctl endpoint health")?.errors.contains(AWAITS_QUORUM))
+    })?;
+    Ok(cluster)
+}
+
+#[test]
+fn lone_member_says_that_it_waits_for_a_quorum() -> Outcome {
+    let cluster = after_power_cut()?;
+    let all = cluster.urls().join(",");
+    let health = run(&all, "ctl endpoint health --command-timeout=2s")?;
+    ensure!(health.errors.matches(AWAITS_QUORUM).count() == 1, "{health:?}");
+    ensure!(health.errors.contains("or is still checking its data after a start"), "{health:?}");
+    for line in ["get key", "put key other", "member list", "--user a:b get key"] {
+        let ended = run(&all, &format!("ctl {line} --command-timeout=2s"))?;
+        ensure!(ended.errors.contains(AWAITS_QUORUM), "{line}: {ended:?}");
+        ensure!(!ended.errors.contains("may still take effect"), "{line}: {ended:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn failed_save_of_a_lone_member_gives_commands_that_work() -> Outcome {
+    let mut cluster = after_power_cut()?;
+    let all = cluster.urls().join(",");
+    let file = cluster[0].folder().join("saved.db").display().to_string();
+    let mut advice = String::new();
+    for command in
+        ["snapshot save", "snapshot save --user=a:b", "ctl snapshot save --command-timeout=20s"]
+    {
+        let ended = run(&all, &format!("{command} {file}"))?;
+        ensure!(ended.code != Some(0) && ended.out.is_empty(), "{command}: {ended:?}");
+        ensure!(ended.errors.trim_end().ends_with(AWAITS_QUORUM), "{command}: {ended:?}");
+        let line = ended.errors.lines().find_map(|line| line.trim().strip_prefix("quorate "));
+        advice = line.context("the error gives a command")?.to_owned();
+    }
+
+    cluster.terminate(0)?;
+    let data_dir = cluster[0].data_dir().display().to_string();
+    let saved =
+        output(&all, &advice.replace("saved.db", &file).replace("/var/lib/quorate", &data_dir))?;
+    ensure!(saved.contains("keys: 1,"), "{saved}");
+    Ok(())
+}
+
+#[test]
+fn save_says_when_it_starts_an_archive() -> Outcome {
+    let server = Server::start(&quorate())?;
+    let folder = server.folder().display();
+    std::fs::create_dir(server.folder().join("empty"))?;
+    let saves = [("archive", true), ("archive", false), ("archve", true), ("empty", true)];
+    for (number, (archive, is_new)) in saves.into_iter().enumerate() {
+        let flags = format!("--archive {folder}/{archive} --result {folder}/result");
+        let ended = run(&server.url(), &format!("snapshot save {folder}/{number}.db {flags}"))?;
+        ensure!(ended.code == Some(0) && ended.out.lines().count() == 1, "{ended:?}");
+        ensure!(ended.errors.contains("starts a new archive") == is_new, "{number}: {ended:?}");
+        ensure!(!std::fs::read_to_string(server.folder().join("result"))?.contains("archive"));
+    }
+    Ok(())
+}
+
+#[test]
+fn cluster_from_the_migration_page_takes_a_member() -> Outcome {
+    let page = include_str!("../../../../docs/migration.md");
+    let (_, section) = page.split_once("## By snapshot").context("the page has the section")?;
+    let block = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh"));
+    let block = block.context("the section has commands")?;
+    let old = Server::start(&quorate())?;
+    Login::anonymous(&old.url())?.put("key", "value")?;
+    for name in ["quorate", "etcdctl"] {
+        std::os::unix::fs::symlink(quorate().path, old.folder().join(name))?;
+    }
+
+    let ports = Ports::free()?;
+    let script = block
+        .replace("OLD:2379", &old.address().to_string())
+        .replace("NEW:2379", &format!("127.0.0.1:{}", ports.client))
+        .replace("NEW:2380", &format!("127.0.0.1:{}", ports.peer));
+    let mut first = Server::create(&quorate(), ports, |data_dir, _| {
+        let script = format!("PATH=.:$PATH\n{script}\nmv migrated '{}'", data_dir.display());
+        let ended = Command::new("sh").current_dir(old.folder()).args(["-ec", &script]).output()?;
+        ensure!(ended.status.success(), "{ended:?}");
+        Ok(())
+    })?;
+    first.wait_healthy(START_DEADLINE)?;
+    let members = output(&first.url(), "ctl member list")?;
+    ensure!(members.contains(&first.peer_url()), "{members}");
+
+    let ports = Ports::free()?;
+    output(&first.url(), &format!("ctl member add b --learner --peer-urls {}", ports.peer_url()))?;
+    let join = format!("--join={}", first.peer_url());
+    let second = Server::spawn(&quorate().with(&["--name=b", &join]), ports)?;
+    until("the new member has the key", || {
+        Ok(output(&second.url(), "ctl get key --consistency=s")? == "key\nvalue\n")
+    })
+}
