@@ -4734,7 +4734,7 @@ spec:
                   level:
                     description: >-
                       The highest level that a member has reported. The first user or role raises it
-                      to 2, which limits rollbacks.
+                      to 2, which limits downgrades.
                     format: int64
                     type: integer
                   notAfter:

@@ -158,7 +158,7 @@ pub(crate) struct SecurityStatus {
     /// Whether members accept plaintext only because the cluster has adopted the PVCs of a plaintext cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) keeps_plaintext: bool,
-    /// The highest level that a member has reported. The first user or role raises it to 2, which limits rollbacks.
+    /// The highest level that a member has reported. The first user or role raises it to 2, which limits downgrades.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) level: Option<i64>,
     /// The URL for clients with TLS. Absent until all members accept TLS.
