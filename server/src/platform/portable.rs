@@ -1,4 +1,11 @@
 //! Substitutes that need only POSIX. `linux.rs` has the contract of each function.
+//!
+//! A member on macOS therefore differs in these ways:
+//!
+//! - Most `process_*` metrics are missing.
+//! - It does not throttle its background writes, so they can delay the writes of clients.
+//! - Socket buffers do not count toward the memory budget for clients.
+//! - The background check of the state store may read from the page cache, and so miss corruption on the disk.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;

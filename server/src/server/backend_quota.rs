@@ -8,6 +8,9 @@
 //! file were missing or invalid, the member would fall back to its flag, which on Kubernetes keeps the first, small quota
 //! of a grown cluster. Release 0.8 ignores the record.
 //!
+//! A raise waits until every voter has reported room for it. A voter that is down delays a raise only on members that
+//! have not heard from it since their own start, or if its last report lacks the room.
+//!
 //! Two raises never wait for room:
 //!
 //! - A raise up to `--quota-backend-bytes`, because a quota in that flag has always counted, however small the disks are.

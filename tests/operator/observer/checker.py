@@ -172,7 +172,7 @@ def check_recoverable(facts: Facts) -> Iterator[Contradiction]:
 
 
 def archive_end(paths: list[str], cluster_id: str) -> int:
-    """Returns the last revision in the chunks of a cluster ID. docs/archives.md explains the names."""
+    """Returns the last revision in the chunks of a cluster ID. docs/contributing/archive-format.md explains the names."""
     listing = "\n".join(paths)
     timelines = re.findall(rf"/timelines/(\w+)-{int(cluster_id, 16):016x}-", listing)
     chunks = re.findall(r"/chunks/(\w+)/(\d+)-", listing)

@@ -1,0 +1,2 @@
+# Limits for single key prefixes. docs/quotas.md has an example.
+quotas: []
