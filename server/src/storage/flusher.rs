@@ -522,11 +522,13 @@ mod tests {
     use super::*;
     use crate::logic::mvcc::read::PIN_MS_MAX;
     use crate::logic::mvcc::tests::store::Store;
-    use crate::logic::mvcc::{KeySpace, Limits, Put, Rows};
+    use crate::logic::mvcc::{Bounds, KeySpace, Limits, Put, Rows};
     use crate::storage::state::{Identity, StoreOptions};
     use crate::storage::tests::test_fs::TestFs;
 
     const GENERATION: u64 = 3;
+    /// The rows in one chunk of an index file, and in one step of a hash.
+    const STEP_ROWS: usize = 3;
 
     /// A view and its flusher, which writes an index file after each flush.
     struct Member {
@@ -547,7 +549,8 @@ mod tests {
             };
             let path = Path::new("member/state.redb");
             let store = StateStore::open(fs.shared(), path, &options).unwrap().store;
-            let view = View::new(KeySpace::new(Limits::window(0)));
+            let bounds = Bounds::for_reads(STEP_ROWS, 60);
+            let view = View::new(KeySpace::new(Limits { bounds, ..Limits::window(0) }));
             let options = FlusherOptions {
                 index_file_interval_bytes: 1,
                 ..FlusherOptions::new("member".into(), 7)
@@ -712,6 +715,8 @@ mod tests {
         member.flush();
         member.view.advance_clock(PIN_MS_MAX - 1);
         assert_eq!(member.index_file(1000), Some(Ok(())));
+        let pauses = (member.view.clock_ms() - (PIN_MS_MAX - 1)) / 1000;
+        assert!(pauses as usize >= 20 / STEP_ROWS, "the file must have several chunks");
     }
 
     #[test]
@@ -740,7 +745,8 @@ mod tests {
     #[test]
     fn compaction_hashes_flushed_rows_without_reading() {
         let mut member = Member::new();
-        for _ in 0..10 {
+        // The hash joins the checksums of up to 128 rows, and groups the visible rows by 256 revisions.
+        for _ in 0..30 {
             (0..20).for_each(|put| member.put(put % 3));
             member.flush();
         }
@@ -794,6 +800,8 @@ mod tests {
         while !matches!(member.flusher.step().unwrap(), Step::Idle) {
             compact(&member);
         }
+        let steps = member.view.compact_revision() as usize;
+        assert!(steps > 200 / STEP_ROWS, "compactions must arrive between the chunks of the file");
     }
 
     /// Once, this error ended the member.

@@ -75,7 +75,8 @@ impl Evaluation {
         key_space: &KeySpace,
         at: Revision,
     ) -> Result<(), RowsError> {
-        let keys_max = key_space.bounds().step(STEP_KEYS_MAX);
+        let keys_max = key_space.bounds().read_keys(STEP_KEYS_MAX);
+        let bytes_max = key_space.bounds().read_bytes(CLIENT_STEP_BYTES_MAX);
         let after = self.after.take();
         let (mut bytes, mut damage) = (0, None);
         let visit = &mut |_: &[u8], version: &Version| {
@@ -92,7 +93,7 @@ impl Evaluation {
                 None => self.unread.push(version.revision),
             }
             bytes += version.stored_bytes as usize;
-            !self.failed && damage.is_none() && bytes < CLIENT_STEP_BYTES_MAX
+            !self.failed && damage.is_none() && bytes < bytes_max
         };
         self.after = key_space.index().walk(&compare.keys, after.as_deref(), at, keys_max, visit);
         damage.map_or(Ok(()), Err)

@@ -26,7 +26,7 @@ const BUCKETS: usize = if cfg!(test) { 3 } else { 4096 };
 /// The compaction may free this fraction of the goal beyond the goal, which usually saves the second walk.
 const TOLERANCE_DIVISOR: u64 = 32;
 /// The keys and rows that one step visits, about a millisecond of work.
-const STEP_ROWS: usize = if cfg!(test) { 4 } else { 10_000 };
+const STEP_ROWS: usize = 10_000;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CutGoal {
@@ -131,7 +131,7 @@ impl HistoryCut {
         let Self { earlier, buckets, row_bytes, .. } = self;
         self.position = keys.index().freed_rows(
             self.position.as_ref(),
-            keys.bounds().step(STEP_ROWS),
+            keys.bounds().read_keys(STEP_ROWS),
             self.compacted..=self.last,
             &mut |FreedRow { main, bytes, is_deleted_value, is_tombstone }| {
                 let bytes = row_bytes.unwrap_or(bytes);

@@ -40,11 +40,19 @@ use super::stored::{self, Numbers};
 use super::{Bounds, KeySpace, Limits, Row, RowKey};
 
 /// The keys that one chunk examines.
-const CHUNK_KEYS: usize = if cfg!(test) { 5 } else { 1000 };
+const CHUNK_KEYS: usize = 1000;
 /// The rows of one chunk. One key may have millions.
-const CHUNK_ROWS: usize = if cfg!(test) { 3 } else { 2000 };
+const CHUNK_ROWS: usize = 2000;
 /// The bytes at which a chunk ends. Its last key may exceed them.
-const CHUNK_BYTES: usize = if cfg!(test) { 60 } else { 1 << 20 };
+const CHUNK_BYTES: usize = 1 << 20;
+
+fn chunk_bounds(bounds: Bounds) -> ChunkBounds {
+    ChunkBounds {
+        keys_max: bounds.read_keys(CHUNK_KEYS),
+        rows_max: bounds.read_keys(CHUNK_ROWS),
+        bytes_max: bounds.read_bytes(CHUNK_BYTES),
+    }
+}
 
 /// Keeps compactions from beginning, until it is dropped or expires.
 pub(crate) struct CompactionHold {
@@ -122,11 +130,7 @@ impl IndexFileRead {
     pub(crate) fn step(&mut self, out: &mut Vec<u8>) -> Result<bool, ReadError> {
         self.hold.pin.renew();
         let key_space = self.hold.view.read_pinned(&self.hold.pin)?;
-        let bounds = ChunkBounds {
-            keys_max: key_space.bounds().step(CHUNK_KEYS),
-            rows_max: key_space.bounds().step(CHUNK_ROWS),
-            bytes_max: CHUNK_BYTES,
-        };
+        let bounds = chunk_bounds(key_space.bounds());
         let mains = self.base_revision + 1..=self.revision;
         self.position = key_space.index().encode_chunk(self.position.as_ref(), bounds, mains, out);
         Ok(self.position.is_some())
@@ -246,8 +250,7 @@ impl Restorer {
 
     /// Returns the chunks of an index file with the rows up to `revision`. No chunk is empty.
     pub(crate) fn chunks(&self, revision: i64) -> impl Iterator<Item = Vec<u8>> {
-        let bounds =
-            ChunkBounds { keys_max: CHUNK_KEYS, rows_max: CHUNK_ROWS, bytes_max: CHUNK_BYTES };
+        let bounds = chunk_bounds(self.bounds());
         let mut position = None;
         let mut has_more = true;
         let next_chunk = move || {

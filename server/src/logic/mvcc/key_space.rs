@@ -15,27 +15,51 @@ use super::{Digest, Footprint, KeyRange, MvccError, Revision, Row, RowKey, Tally
 /// Limits the work of a single step, so that no step holds a lock or a thread for long.
 ///
 /// Every place that works in steps has its own constant: keys, rows, leases or watchers. The simulator lowers
-/// all of them at once, so that small data takes many steps.
+/// all of them at once, so that small data takes many steps. Unit tests can lower only the steps of reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
     step_max: usize,
+    read_keys_max: usize,
+    read_bytes_max: usize,
 }
 
 impl Bounds {
+    const USUAL: Self =
+        Self { step_max: usize::MAX, read_keys_max: usize::MAX, read_bytes_max: usize::MAX };
+
     /// Lowers every step to `step_max`, but to no less than one.
     pub const fn lowered_to(step_max: usize) -> Self {
-        Self { step_max: if step_max == 0 { 1 } else { step_max } }
+        Self { step_max: if step_max == 0 { 1 } else { step_max }, ..Self::USUAL }
+    }
+
+    /// Lowers each step of a read to `keys_max` keys or rows, and ends it at `bytes_max` bytes.
+    ///
+    /// # Panics
+    /// If a bound is 0, because such a read would never end.
+    pub const fn for_reads(keys_max: usize, bytes_max: usize) -> Self {
+        assert!(keys_max > 0 && bytes_max > 0, "each step makes progress");
+        Self { read_keys_max: keys_max, read_bytes_max: bytes_max, ..Self::USUAL }
     }
 
     /// Returns how much one step may do where `usual` is the constant of that place.
     pub fn step(self, usual: usize) -> usize {
         usual.min(self.step_max)
     }
+
+    /// Does the same as [`Bounds::step`], for the keys or rows that one step of a read examines.
+    pub(crate) fn read_keys(self, usual: usize) -> usize {
+        self.step(usual).min(self.read_keys_max)
+    }
+
+    /// Returns the bytes at which one step of a read ends, where `usual` is the constant of that place.
+    pub(crate) fn read_bytes(self, usual: usize) -> usize {
+        usual.min(self.read_bytes_max)
+    }
 }
 
 impl Default for Bounds {
     fn default() -> Self {
-        Self { step_max: usize::MAX }
+        Self::USUAL
     }
 }
 

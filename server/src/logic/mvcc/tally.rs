@@ -125,7 +125,7 @@ impl Tally {
         let outermost = self.covering(&start).last().expect("the frontier lies within a prefix");
         let range = KeyRange { start, ..keys_under(&self.prefixes[outermost]) };
         let now = Revision::end_of(key_space.current);
-        let keys_max = key_space.bounds().step(STEP_KEYS_MAX);
+        let keys_max = key_space.bounds().read_keys(STEP_KEYS_MAX);
         let mut sums = self.sums();
         let last_key = key_space.index.walk(&range, None, now, keys_max, &mut |key, version| {
             for position in self.covering(key) {
@@ -223,8 +223,9 @@ mod tests {
     use fastrand::Rng;
 
     use super::*;
+    use crate::logic::mvcc::DeleteRange;
+    use crate::logic::mvcc::tests::small_reads;
     use crate::logic::mvcc::tests::store::Store;
-    use crate::logic::mvcc::{DeleteRange, Limits};
 
     fn random_key(rng: &mut Rng, len_max: usize) -> Bytes {
         let len = rng.usize(0..=len_max);
@@ -271,7 +272,7 @@ mod tests {
     fn sums_equal_a_plain_scan() {
         for seed in quorate_seeds::seeds(30) {
             let rng = &mut Rng::with_seed(seed);
-            let view = View::new(KeySpace::new(Limits::window(u64::MAX)));
+            let view = View::new(KeySpace::new(small_reads(u64::MAX)));
             let mut rows = BTreeMap::new();
             for _reload in 0..4 {
                 let prefixes = BTreeSet::from_iter((0..rng.u8(0..8)).map(|_| random_key(rng, 3)));

@@ -224,8 +224,9 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::logic::mvcc::tests::small_reads;
     use crate::logic::mvcc::tests::store::Store;
-    use crate::logic::mvcc::{DeleteRange, Limits, Put, keys_under};
+    use crate::logic::mvcc::{DeleteRange, Put, keys_under};
     use crate::logic::replica::IndexCapacity;
 
     /// A key of these tests needs 120 bytes, so each is a thousandth of the capacity.
@@ -238,7 +239,7 @@ mod tests {
 
     impl Leader {
         fn new() -> Self {
-            let keys = KeySpace::new(Limits::window(0));
+            let keys = KeySpace::new(small_reads(0));
             let mut leader = Self { keys, compactor: IndexCompactor::default() };
             leader.hear(vec![CAPACITY], false);
             leader

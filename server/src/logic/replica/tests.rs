@@ -8,8 +8,9 @@ use quorate_proto::etcdserverpb as pb;
 
 use super::*;
 use crate::logic::consensus::bootstrap_entries;
+use crate::logic::mvcc::KeySpace;
+use crate::logic::mvcc::tests::small_reads;
 use crate::logic::mvcc::tests::store::Store;
-use crate::logic::mvcc::{KeySpace, Limits};
 use crate::logic::state_machine::{FlushBatch, encode, internal, with_id};
 
 mod alarms;
@@ -54,7 +55,7 @@ impl Lone {
         let (hard_state, entries) = bootstrap_entries(&[(MEMBER_ID, member.encode())]);
         let log = consensus::Recovered { hard_state, entries, ..Default::default() };
         let recovered = Recovered { log, stored: Restored::default(), generation: 1 };
-        let view = View::new(KeySpace::new(Limits::window(1 << 20)));
+        let view = View::new(KeySpace::new(small_reads(1 << 20)));
         let config = Config {
             member,
             consensus: consensus::Config::new(MEMBER_ID, 1),

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use fastrand::Rng;
 
 use super::*;
-use crate::logic::mvcc::read::{STEP_KEYS_MAX, UsageRead, View};
+use crate::logic::mvcc::read::{UsageRead, View};
 use crate::logic::mvcc::tests::store::Store;
-use crate::logic::mvcc::{DeleteRange, KeyRange, KeySpace, Limits, Put, Row, prefix_range, stored};
+use crate::logic::mvcc::tests::{STEP_KEYS, small_reads};
+use crate::logic::mvcc::{DeleteRange, KeyRange, KeySpace, Put, Row, prefix_range, stored};
 
 const ALL: usize = usize::MAX;
 
@@ -22,7 +23,7 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> Self {
-        let view = View::new(KeySpace::new(Limits::window(0)));
+        let view = View::new(KeySpace::new(small_reads(0)));
         Self { view, store: Store::default(), rng: Rng::with_seed(seed) }
     }
 
@@ -218,7 +219,7 @@ fn index_agrees_with_plain_scan_beside_writes() {
 fn compaction_within_a_key_revives_nothing() {
     let mut world = World::new(0);
     for key in ["deleted", "live"] {
-        (0..10 * STEP_KEYS_MAX).for_each(|_| world.put(key.into(), 1, 0));
+        (0..10 * STEP_KEYS).for_each(|_| world.put(key.into(), 1, 0));
         world.delete(KeyRange::single("deleted".into()));
     }
     let request = UsageRequest { key_limit: 5, ..UsageRequest::default() };
@@ -231,7 +232,7 @@ fn compaction_within_a_key_revives_nothing() {
     let live_bytes = whole.prefixes[0].totals.unwrap().live_bytes;
     let total = found.prefixes[0].totals.unwrap();
     assert_eq!((total.keys, total.live_bytes), (1, live_bytes));
-    assert_eq!(total.history_rows, STEP_KEYS_MAX as u64);
+    assert_eq!(total.history_rows, STEP_KEYS as u64);
 }
 
 #[test]

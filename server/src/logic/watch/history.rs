@@ -172,7 +172,8 @@ impl HistoryCache {
 
     /// Returns the most bytes of one revision that the next pull of `stream` may copy.
     pub(super) fn revision_bytes_max(&self, stream: &Stream) -> usize {
-        let bytes_max = self.bounds.step(self.pull_bytes_max().max(PIECE_BYTES));
+        let bytes_max =
+            self.bounds.step(self.pull_bytes_max().max(self.bounds.read_bytes(PIECE_BYTES)));
         if stream.takes_large { bytes_max } else { usize::MAX }
     }
 

@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use super::event::{Event, Filter, Previous, has_previous, key_of};
 use super::new_rows::read_bounds;
-use super::responses::{Delivery, Encoded, Head, MESSAGE_BYTES_MAX, Responses};
+use super::responses::{Delivery, Encoded, Head, Responses};
 use super::stream::Watcher;
 use crate::logic::mvcc::read::{CLIENT_STEP_BYTES_MAX, Pin, ReadError, View};
 use crate::logic::mvcc::{KeyRange, Revision, Rows, RowsError};
@@ -44,6 +44,8 @@ pub struct LargeRevision {
     /// A message ends before it has so many bytes.
     fragment_bytes: usize,
     head: Head,
+    /// As in [`Responses`].
+    pub(crate) message_bytes_max: usize,
     /// The rows that are not sent yet.
     unsent: RowSpan,
     phase: Phase,
@@ -88,6 +90,7 @@ impl LargeRevision {
             filter: watcher.filter,
             fragment_bytes: if watcher.fragment { fragment_bytes } else { usize::MAX },
             head: responses.head,
+            message_bytes_max: responses.message_bytes_max,
             unsent: span,
             phase: Phase::Count { next: span.first, bytes: 0 },
             meets_compaction: None,
@@ -146,14 +149,13 @@ impl LargeRevision {
     fn begin_message(&mut self, event_bytes: usize, end: Revision) -> Piece {
         let has_more = end <= self.unsent.last;
         self.phase = Phase::Send { end, bytes: event_bytes };
-        let start = Responses::start_of_events(
-            self.head,
+        let start = Responses::with_limit(self.head, self.message_bytes_max).start_of_events(
             self.main(),
             self.watch_id,
             event_bytes,
             has_more,
         );
-        start.map_or(Piece::TooLarge(event_bytes.max(MESSAGE_BYTES_MAX + 1)), Piece::Bytes)
+        start.map_or(Piece::TooLarge(event_bytes.max(self.message_bytes_max + 1)), Piece::Bytes)
     }
 
     fn send(
@@ -184,8 +186,9 @@ impl LargeRevision {
         pin: &Pin,
         rows: &dyn Rows,
     ) -> Result<Events, ReadError> {
+        let half_piece_bytes = view.bounds().read_bytes(PIECE_BYTES) / 2;
         let mut batch =
-            view.rows_within(within.start, read_bounds(view, PIECE_BYTES / 2), pin, rows)?;
+            view.rows_within(within.start, read_bounds(view, half_piece_bytes), pin, rows)?;
         if self.meets_compaction == Some(true) {
             view.remove_compacted(&mut batch.rows, pin)?;
         }
@@ -204,7 +207,7 @@ impl LargeRevision {
         }
 
         // The events end where their previous versions do.
-        let found = view.previous_step(&changes, PIECE_BYTES / 2, pin.revision(), rows);
+        let found = view.previous_step(&changes, half_piece_bytes, pin.revision(), rows);
         let mut found = found.map_err(|error| pin.explain(error))?.into_iter();
         for event in events.iter_mut().filter(|event| event.previous == Previous::NotRead) {
             let Some(previous) = found.next() else {

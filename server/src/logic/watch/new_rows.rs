@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::event::{Event, Previous, has_previous, key_of};
 use super::hub::Hub;
 use super::state::State;
-use crate::logic::mvcc::read::{RecentRows, STEP_KEYS_MAX, View};
+use crate::logic::mvcc::read::{RecentRows, View};
 use crate::logic::mvcc::{Revision, Row, Rows, RowsError, ScanBounds};
 
 /// The bytes of rows at which one read ends, and the bytes of previous versions.
@@ -251,7 +251,7 @@ impl State {
 
 /// Returns the bounds of one read of rows.
 pub(super) fn read_bounds(view: &View, bytes_max: usize) -> ScanBounds {
-    ScanBounds { rows_max: view.bounds().step(STEP_KEYS_MAX), bytes_max }
+    ScanBounds { rows_max: view.step_keys(), bytes_max }
 }
 
 /// Reads the versions that `changes` replaced. A change is a key with the main revision of its event, ascending.

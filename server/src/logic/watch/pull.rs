@@ -86,7 +86,7 @@ impl State {
                 while let TurnEnd::Yielded(older) = end {
                     end = self.send_group(id, older, fragment_bytes, responses);
                 }
-                if responses.copied_len() > PIECE_BYTES {
+                if responses.copied_len() > self.history.bounds.read_bytes(PIECE_BYTES) {
                     self.history.set_in_flight(id, responses.copied_len());
                 }
                 if matches!(end, TurnEnd::Full) {

@@ -21,7 +21,7 @@ pub const PREFIX_LEN: usize = 5;
 /// The longest message that the gRPC library of Go sends and receives.
 ///
 /// Only a response without fragments can be longer: the events of a transaction that deletes gigabytes.
-pub(crate) const MESSAGE_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { i32::MAX as usize };
+pub(crate) const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 
 /// The most bytes of events in a response that could have fewer. By default, gRPC clients refuse a message above 4 MiB.
 pub(super) const EVENT_BYTES_MAX: usize = (4 << 20) - HEAD_BYTES_MAX;
@@ -152,15 +152,17 @@ pub(crate) struct Delivery {
 }
 
 /// Encoded responses, each with its gRPC prefix.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Responses {
     encoded: Encoded,
     pub(super) head: Head,
+    /// The longest response that the client can receive, at most [`MESSAGE_BYTES_MAX`].
+    pub(super) message_bytes_max: usize,
     /// The number of events in all responses.
     pub events: u64,
     /// Whether some of the events were read from the past, for this stream alone.
     pub(crate) has_history: bool,
-    /// The length of a response that is missing here because it is longer than [`MESSAGE_BYTES_MAX`]. The stream must
+    /// The length of a response that is missing here because it is longer than `message_bytes_max`. The stream must
     /// end, because the client would miss events.
     pub(crate) too_large_bytes: Option<usize>,
     /// A revision that follows these responses. Only for a stream that [takes large revisions](super::Hub::open_for_large).
@@ -178,7 +180,24 @@ pub struct Responses {
 
 impl Responses {
     pub fn new(head: Head) -> Self {
-        Self { head, ..Self::default() }
+        Self::with_limit(head, MESSAGE_BYTES_MAX)
+    }
+
+    pub(crate) fn with_limit(head: Head, message_bytes_max: usize) -> Self {
+        Self {
+            encoded: Encoded::default(),
+            head,
+            message_bytes_max: message_bytes_max.min(MESSAGE_BYTES_MAX),
+            events: 0,
+            has_history: false,
+            too_large_bytes: None,
+            large: None,
+            bytes_max: None,
+            withheld_bytes: None,
+            deliveries: Vec::new(),
+            delivered_events: 0,
+            new_event_bytes: 0,
+        }
     }
 
     /// Returns the length in bytes.
@@ -237,17 +256,17 @@ impl Responses {
 
     /// Returns the start of a response, which `event_bytes` of events complete. Returns `None` if that is too long.
     pub(super) fn start_of_events(
-        head: Head,
+        mut self,
         revision: i64,
         watch_id: i64,
         event_bytes: usize,
         has_more: bool,
     ) -> Option<Bytes> {
-        let mut empty = Self::new(head);
-        empty.push_events(revision, watch_id, &Encoded::default(), has_more);
-        let mut start = empty.encoded.copied;
-        let len =
-            Some(start.len() - PREFIX_LEN + event_bytes).filter(|len| *len <= MESSAGE_BYTES_MAX)?;
+        assert!(self.is_empty(), "the prefix of the response is at the first byte");
+        self.push_events(revision, watch_id, &Encoded::default(), has_more);
+        let mut start = self.encoded.copied;
+        let len = Some(start.len() - PREFIX_LEN + event_bytes)
+            .filter(|len| *len <= self.message_bytes_max)?;
         start[1..PREFIX_LEN].copy_from_slice(&(len as u32).to_be_bytes());
         Some(start.into())
     }
@@ -260,7 +279,7 @@ impl Responses {
         events: &Encoded,
         has_more: bool,
     ) {
-        if events.len() > MESSAGE_BYTES_MAX {
+        if events.len() > self.message_bytes_max {
             // Checked before the copy, which would need as much memory again.
             self.too_large_bytes = Some(events.len());
             return;
@@ -334,7 +353,7 @@ impl Responses {
         let out = &mut self.encoded;
         let len_bytes = out.len() - start.copied - start.shared - PREFIX_LEN;
         match u32::try_from(len_bytes) {
-            Ok(len) if len_bytes <= MESSAGE_BYTES_MAX => {
+            Ok(len) if len_bytes <= self.message_bytes_max => {
                 out.copied[start.copied + 1..][..4].copy_from_slice(&len.to_be_bytes());
             }
             _ => {

@@ -24,7 +24,7 @@ use super::large::{PIECE_BYTES, RowSpan};
 use super::new_rows::{read_bounds, read_previous};
 use super::state::State;
 use super::stream::{Stream, StreamId};
-use crate::logic::mvcc::read::{STEP_KEYS_MAX, StoreScan, View};
+use crate::logic::mvcc::read::{StoreScan, View};
 use crate::logic::mvcc::{Revision, Row, Rows, RowsError};
 
 /// A read of history, step by step.
@@ -99,7 +99,7 @@ impl Scan {
             }
         };
         if self.spans.is_some() || (upto < self.from && self.has_large_revision(view)) {
-            return self.note_spans(upto >= self.from, hub);
+            return self.note_spans(upto >= self.from, hub, view);
         }
         if upto < self.from {
             return Ok(false);
@@ -108,7 +108,7 @@ impl Scan {
         self.rows.truncate(complete);
         match self.batch(upto, hub, view, rows)? {
             Some(batch) => hub.lock().add_batch(self.stream, batch),
-            None => return self.note_spans(true, hub),
+            None => return self.note_spans(true, hub, view),
         }
         Ok(true)
     }
@@ -116,16 +116,17 @@ impl Scan {
     /// Returns whether the rows of an incomplete first revision must not grow further.
     fn has_large_revision(&self, view: &View) -> bool {
         let bytes = self.rows.iter().skip(1).map(|row| size_of::<Row>() + row.stored.len());
-        let bytes_max = view.bounds().step(self.bytes_max.max(PIECE_BYTES));
+        let bounds = view.bounds();
+        let bytes_max = bounds.step(self.bytes_max.max(bounds.read_bytes(PIECE_BYTES)));
         self.created_count.is_some() && bytes.sum::<usize>() > bytes_max
     }
 
     /// Replaces the rows of a large first revision by their spans. Returns `is_complete`, and then adds the batch.
-    fn note_spans(&mut self, is_complete: bool, hub: &Hub) -> Result<bool, RowsError> {
+    fn note_spans(&mut self, is_complete: bool, hub: &Hub, view: &View) -> Result<bool, RowsError> {
         let spans = self.spans.get_or_insert_default();
         let rows = std::mem::take(&mut self.rows);
         let of_revision = rows.partition_point(|row| row.key.revision().main == self.from);
-        for rows in rows[..of_revision].chunks(STEP_KEYS_MAX) {
+        for rows in rows[..of_revision].chunks(view.step_keys()) {
             hub.lock().match_spans(self.stream, rows, spans)?;
         }
         if is_complete {

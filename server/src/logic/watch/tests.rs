@@ -24,7 +24,8 @@ use super::{
 };
 use crate::logic::mvcc::read::{PIN_MS_MAX, View};
 use crate::logic::mvcc::tests::store::Store;
-use crate::logic::mvcc::{Bounds, DeleteRange, KeyRange, KeySpace, Limits, Op, Put, RangeEnd, Txn};
+use crate::logic::mvcc::tests::{SMALL_READS, small_reads};
+use crate::logic::mvcc::{Bounds, DeleteRange, KeyRange, KeySpace, Op, Put, RangeEnd, Txn};
 
 const HEAD: Head = Head { cluster_id: 7, member_id: 8, raft_term: 9 };
 const FRAGMENT_BYTES: usize = 60;
@@ -142,9 +143,9 @@ fn range((a, b): (u8, u8)) -> KeyRange {
 impl WatchTest {
     fn new() -> Self {
         Self {
-            view: View::new(KeySpace::new(Limits::window(300))),
+            view: View::new(KeySpace::new(small_reads(300))),
             store: Store::default(),
-            hub: Hub::new(1, FRAGMENT_BYTES, 600, 1, Bounds::default()),
+            hub: Hub::new(1, FRAGMENT_BYTES, 600, 1, SMALL_READS),
             history: Vec::new(),
             live: BTreeMap::new(),
             current: 1,

@@ -315,7 +315,9 @@ mod tests {
     async fn large_range_in_process_has_all_rows() {
         let context = context();
         context.handle().status().ready.store(true, Relaxed);
-        ["a", "b", "c"].iter().for_each(|key| put(&context, key, &"v".repeat(1 << 19)));
+        let value = "v".repeat(1 << 19);
+        assert!(value.len() > context.handle().view().client_step_bytes(), "each row ends a step");
+        ["a", "b", "c"].iter().for_each(|key| put(&context, key, &value));
         let (key, range_end) = ("a".into(), "z".into());
         let request = RangeRequest { key, range_end, serializable: true, ..Default::default() };
         let reply = Kv::range(&KvService::new(context), Request::new(request)).await.unwrap();

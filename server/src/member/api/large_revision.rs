@@ -12,7 +12,7 @@ use super::context::Context;
 use super::errors::{Refusal, reply_too_large};
 use crate::logic::mvcc::Rows;
 use crate::logic::mvcc::read::ReadError;
-use crate::logic::watch::{LargeRevision, MESSAGE_BYTES_MAX, PIECE_BYTES, Piece, StreamId};
+use crate::logic::watch::{LargeRevision, PIECE_BYTES, Piece, StreamId};
 use crate::member::net::{fit_read_turn, wait_for_unmeasured_read_turn};
 
 /// The pieces of a large revision, each of which is read in a turn of its own.
@@ -67,7 +67,7 @@ impl Sending {
                 }
                 Ok(Piece::Bytes(_) | Piece::Counting) => tokio::task::yield_now().await,
                 Ok(Piece::TooLarge(bytes)) => {
-                    return Err(reply_too_large(bytes, MESSAGE_BYTES_MAX));
+                    return Err(reply_too_large(bytes, large.message_bytes_max));
                 }
                 Ok(Piece::End) => {
                     context.handle().watches().hub().finish_large(*stream, &large);

@@ -264,7 +264,6 @@ impl KeyWatch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logic::watch::MESSAGE_BYTES_MAX;
     use crate::member::api::context::tests::{context, put};
 
     fn watch(context: &Context, start_revision: i64) -> KeyWatch {
@@ -300,9 +299,11 @@ mod tests {
 
     #[tokio::test]
     async fn event_beyond_message_limit_ends_the_watch() {
+        const MESSAGE_BYTES_MAX: usize = 64 << 10;
         let context = context();
         for start_revision in [0, 2] {
             let mut watch = watch(&context, start_revision);
+            watch.stream.message_bytes_max = MESSAGE_BYTES_MAX;
             put(&context, "k", &"v".repeat(MESSAGE_BYTES_MAX + 1));
             publish(&context);
             let status = watch.next().await.unwrap_err();

@@ -16,7 +16,7 @@ use super::caller::Caller;
 use super::context::Context;
 use super::errors::{Refusal, reply_beyond_budget};
 use crate::logic::mvcc::read::{
-    CLIENT_STEP_BYTES_MAX, Pin, RangeRead, RangeSummary, ReadError, RowsSize, STEP_KEYS_MAX, View,
+    CLIENT_STEP_BYTES_MAX, Pin, RangeRead, RangeSummary, ReadError, RowsSize, View,
 };
 use crate::logic::mvcc::{RangeQuery, Revision, Rows};
 use crate::member::net::{CallMemory, SMALL_BYTES_MAX, try_read_turn, wait_for_read_turn};
@@ -92,10 +92,10 @@ impl Source {
         };
         let mut bytes = 0;
         // The size of a row is unknown until it is read.
-        for revision in revisions[*done..].iter().take(view.bounds().step(STEP_KEYS_MAX)) {
+        for revision in revisions[*done..].iter().take(view.step_keys()) {
             view.stored(&[*revision], pin, rows, out)?;
             bytes += out.last().map_or(0, Bytes::len);
-            if bytes >= CLIENT_STEP_BYTES_MAX {
+            if bytes >= view.client_step_bytes() {
                 break;
             }
         }
@@ -343,6 +343,7 @@ mod tests {
     use crate::logic::mvcc::read::PIN_MS_MAX;
     use crate::logic::mvcc::{KeyRange, RevisionBounds};
     use crate::member::api::context::tests::{context, put};
+    use crate::member::runtime::handle::tests::STEP_KEYS;
 
     /// Lets almost the time of a pin pass whenever `read` yields.
     async fn slowly<T>(context: &Context, read: impl Future<Output = T>) -> T {
@@ -352,11 +353,15 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::select! {
+        let start_ms = context.handle().view().clock_ms();
+        let found = tokio::select! {
             biased;
             found = read => found,
             () = clock => unreachable!("the clock never ends"),
-        }
+        };
+        let elapsed_ms = context.handle().view().clock_ms() - start_ms;
+        assert!(elapsed_ms > PIN_MS_MAX, "the read must take several steps");
+        found
     }
 
     fn all_keys() -> RangeQuery {
@@ -400,7 +405,7 @@ mod tests {
         while futures_util::FutureExt::now_or_never(&mut range).is_none() {
             turns += 1;
         }
-        assert_eq!(turns, 140 / STEP_KEYS_MAX / MEASURE_STEPS_PER_TURN);
+        assert_eq!(turns, 140 / STEP_KEYS / MEASURE_STEPS_PER_TURN);
     }
 
     #[tokio::test]

@@ -85,6 +85,8 @@ pub(crate) struct WatchStream {
     watchers: Held,
     /// `None` for a stream of a service, whose events are small and must not wait behind other clients.
     turns: Option<Turns>,
+    /// A longer response ends the stream.
+    pub(super) message_bytes_max: usize,
 }
 
 /// The responses that a stream still has to send.
@@ -130,6 +132,7 @@ impl WatchStream {
             step: None,
             backlog: Backlog::default(),
             turns: None,
+            message_bytes_max: MESSAGE_BYTES_MAX,
         }
     }
 
@@ -222,7 +225,7 @@ impl WatchStream {
             }
             self.poll_requests(cx)?;
             self.poll_progress(cx);
-            let mut responses = Responses::new(self.head());
+            let mut responses = Responses::with_limit(self.head(), self.message_bytes_max);
             let unread = ready!(self.poll_scan(cx))?;
             // Sends what was read before it pulls again: the hub may have to free memory for the next scan.
             let pulled = match unread {
@@ -231,7 +234,7 @@ impl WatchStream {
             };
             self.context.check_users_known()?;
             if let Some(bytes) = responses.too_large_bytes {
-                return Poll::Ready(Err(reply_too_large(bytes, MESSAGE_BYTES_MAX)));
+                return Poll::Ready(Err(reply_too_large(bytes, self.message_bytes_max)));
             }
             let has_more = !matches!(pulled, Pulled::Idle);
             match pulled {

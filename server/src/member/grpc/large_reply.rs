@@ -304,6 +304,7 @@ mod tests {
             unsent_bytes -= layout.next_piece(&context).await.unwrap().len();
             view.advance_clock(PIN_MS_MAX / 4);
         }
+        assert!(view.clock_ms() > 4 * PIN_MS_MAX, "each range must take longer than a pin");
     }
 
     #[tokio::test]

@@ -251,10 +251,11 @@ mod tests {
     use crate::storage::tests::test_fs::TestFs;
     use crate::storage::wal::{Metadata, WalOptions};
 
+    const OPTIONS: WalOptions = WalOptions { segment_bytes: 4096, segments_max: 5 };
+
     fn log_on(fs: &TestFs) -> LogWriter {
         let metadata = Metadata { cluster_id: 1, member_id: 2 };
-        let options = WalOptions { segment_bytes: 4096, segments_max: 5 };
-        let wal = Wal::create(fs.shared(), Path::new("/d/wal"), options, metadata, 3).unwrap();
+        let wal = Wal::create(fs.shared(), Path::new("/d/wal"), OPTIONS, metadata, 3).unwrap();
         LogWriter::new(wal, Arc::new(Metrics::new(&[], false)))
     }
 
@@ -292,7 +293,7 @@ mod tests {
         let conf_state = ConfState { voters: vec![2, 3], learners: vec![] };
         log.append_conf_state((1, 1), &conf_state, &status).unwrap();
         log.sync_if_needed(&status).unwrap();
-        let contents = Wal::read(&fs.shared(), Path::new("/d/wal"), 0).unwrap();
+        let (_, contents) = Wal::open(fs.copy().shared(), Path::new("/d/wal"), OPTIONS, 0).unwrap();
         assert_eq!(contents.hard_state.commit, 1);
         assert_eq!(contents.conf_state, Some((1, conf_state)));
     }

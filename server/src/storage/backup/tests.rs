@@ -15,7 +15,7 @@ use crate::logic::consensus::ConfState;
 use crate::logic::mvcc::read::{PIN_MS_MAX, ReadError, View};
 use crate::logic::mvcc::tests::store::Store;
 use crate::logic::mvcc::{
-    DeleteRange, KeyRange, KeySpace, Limits, Op, Put, Revision, Row, RowKey, Txn,
+    Bounds, DeleteRange, KeyRange, KeySpace, Limits, Put, Revision, Row, RowKey,
 };
 use crate::logic::state_machine::{Alarm, AlarmKind, Inventory, Member};
 use sha2::{Digest as _, Sha256};
@@ -115,7 +115,8 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let view = View::new(KeySpace::new(Limits::window(300)));
+        let limits = Limits { bounds: Bounds::for_reads(7, 100), ..Limits::window(300) };
+        let view = View::new(KeySpace::new(limits));
         Self { view, store: Arc::new(Store::default()) }
     }
 
@@ -145,6 +146,14 @@ impl World {
         self.store.insert(&unflushed.rows);
         self.store.delete(&unflushed.deletions);
         self.view.write().flushed(revision, &unflushed.deletions);
+    }
+
+    /// Fails if a backup could read all rows, or all their sizes, in one step.
+    fn assert_several_steps(&self) {
+        let history = self.view.history();
+        let has_more_rows = history.read().step(self.store.as_ref(), &mut Vec::new()).unwrap();
+        let has_more_sizes = history.sizes().step(&mut Vec::new()).unwrap();
+        assert!(has_more_rows && has_more_sizes, "the test must cross the end of a step");
     }
 
     fn backup(&self, inventory: &Inventory) -> Backup {
@@ -200,6 +209,7 @@ fn backup_omits_compacted_rows_before_they_are_deleted() {
     world.delete("b"); // 83
     world.put("b", "again"); // 84
     world.put("e", "new"); // 85
+    world.assert_several_steps();
     let whole = world.backup(&Inventory::default());
     world.compact(83);
     let expected = [
@@ -230,6 +240,7 @@ fn backup_does_not_see_later_changes() {
     }
     world.compact(50);
     world.flush(3);
+    world.assert_several_steps();
     let mut backup = world.backup(&Inventory::default());
     let expected = rows_in(&finish(&mut world.backup(&Inventory::default()), || {}));
     assert_eq!(expected.len(), 10 + 51);
@@ -247,80 +258,12 @@ fn backup_does_not_see_later_changes() {
     assert_eq!(rows_in(&bytes), expected);
 }
 
-/// Returns the key and length of each row of a history: from the index, and from the rows. `between` runs between steps.
-fn sizes_of(world: &World, mut between: impl FnMut()) -> [Vec<(RowKey, usize)>; 2] {
-    let history = world.view.history();
-    let (mut sizes, mut read) = (Vec::new(), history.sizes());
-    while read.step(&mut sizes).unwrap() {
-        between();
-    }
-    sizes.sort();
-    let (mut rows, mut read) = (Vec::new(), history.read());
-    while read.step(world.store.as_ref(), &mut rows).unwrap() {
-        between();
-    }
-    assert!(read.matches_index().unwrap(), "a false alarm");
-    [
-        sizes.iter().map(|size| (size.key(), size.stored_bytes())).collect(),
-        rows.iter().map(|row| (row.key, row.stored.len())).collect(),
-    ]
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..Default::default() })]
-
-    #[test]
-    fn index_has_the_sizes_of_the_history(
-        changes in prop::collection::vec((0..10_u8, 0..12_usize, 0..40_usize), 1..250),
-        before in 0..200_usize,
-    ) {
-        let world = World::new();
-        let mut changes = changes.into_iter();
-        let mut change = || match changes.next() {
-            Some((0..=4, key, length)) => world.put(&format!("k{}", key * key / 12), &"v".repeat(length)),
-            Some((5 | 6, key, _)) => world.delete(&format!("k{key}")),
-            Some((7, back, _)) => {
-                let revision = world.view.current_revision() - back as i64;
-                let _ = world.view.write().compact(revision);
-            }
-            Some((_, deletions_max, _)) => world.flush(deletions_max),
-            None => world.flush(3),
-        };
-        (0..before).for_each(|_| change());
-        let [of_index, of_rows] = sizes_of(&world, change);
-        prop_assert_eq!(of_index, of_rows);
-    }
-}
-
-/// As in etcd, a transaction may put a key after it has deleted all keys.
-#[test]
-fn history_lacks_a_tombstone_replaced_within_its_revision() {
-    let world = World::new();
-    world.put("a", "1");
-    world.put("b", "1");
-    let delete = DeleteRange { keys: KeyRange::all(), prev_kv: false };
-    let put = Put { key: "a".into(), value: Some("2".into()), lease: Some(0), prev_kv: false };
-    let success = vec![Op::DeleteRange(delete), Op::Put(put)];
-    let txn = Txn { compares: Vec::new(), success, failure: Vec::new() };
-    world.view.write().txn(&txn, &|_| true, world.store.as_ref()).unwrap().unwrap();
-    world.compact(4);
-
-    // The tombstone of `b` and the put of `a` remain before, during and after the compaction.
-    let expected =
-        [RowKey::new(Revision::new(4, 1), true), RowKey::new(Revision::new(4, 2), false)];
-    for _ in 0..10 {
-        let [of_index, of_rows] = sizes_of(&world, || {});
-        assert_eq!(of_index, of_rows);
-        assert_eq!(Vec::from_iter(of_rows.iter().map(|(key, _)| *key)), expected);
-        world.flush(1);
-    }
-}
-
 #[test]
 fn backup_reads_rows_twice_only_without_memory() {
     let world = World::new();
     (0..50).for_each(|at| world.put(&format!("k{}", at % 20), &"v".repeat(at * 99)));
     world.flush(0);
+    world.assert_several_steps();
     let results = [100 * 16, 49 * 16].map(|memory_bytes| {
         let mut backup = world.backup(&Inventory::default()).measured_in_index(memory_bytes);
         *world.store.largest_read_bytes.lock() = 0;
@@ -340,6 +283,7 @@ fn hidden_row_reaches_no_backup_and_no_peer() {
     // Below the compact revision, a gap is not suspect.
     world.view.write().compact(10).unwrap();
     world.flush(0);
+    world.assert_several_steps();
     world.view.evict();
     world.store.delete(&[RowKey::new(Revision::new(3, 0), false)]);
     for memory_bytes in [usize::MAX, 0] {

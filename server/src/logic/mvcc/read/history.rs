@@ -79,7 +79,8 @@ impl View {
         pin: &Pin,
         rows: &dyn Rows,
     ) -> Result<RowBatch, ReadError> {
-        let bounds = ScanBounds { rows_max: self.step_keys(), bytes_max: STEP_BYTES_MAX };
+        let bytes_max = self.bounds.read_bytes(STEP_BYTES_MAX);
+        let bounds = ScanBounds { rows_max: self.step_keys(), bytes_max };
         self.rows_within(from, bounds, pin, rows)
     }
 

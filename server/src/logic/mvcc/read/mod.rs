@@ -53,17 +53,16 @@ pub use range::{RangeRead, RangeSummary};
 pub(crate) use size::RowsSize;
 pub(crate) use usage::UsageRead;
 
-/// The keys or rows that one step examines under the lock. Unit tests have few, so that a few dozen keys make
-/// a read of many steps.
-pub(crate) const STEP_KEYS_MAX: usize = if cfg!(test) { 7 } else { 1000 };
+/// The keys or rows that one step examines under the lock.
+pub(super) const STEP_KEYS_MAX: usize = 1000;
 
 /// The bytes of rows at which one step ends. One row may be larger.
 ///
 /// The step copies these rows from the state store in one call, on a thread that serves other clients too.
-pub(crate) const STEP_BYTES_MAX: usize = if cfg!(test) { 100 } else { 1 << 20 };
+const STEP_BYTES_MAX: usize = 1 << 20;
 
 /// Ranges and compares end their steps earlier, because other clients wait for the end of a step.
-pub(crate) const CLIENT_STEP_BYTES_MAX: usize = if cfg!(test) { STEP_BYTES_MAX } else { 256 << 10 };
+pub(crate) const CLIENT_STEP_BYTES_MAX: usize = 256 << 10;
 
 /// The key space, shared by the owner thread and all readers.
 pub struct View {
@@ -344,7 +343,13 @@ impl View {
         if pin.is_valid() { Ok(key_space) } else { Err(ReadError::Compacted) }
     }
 
-    fn step_keys(&self) -> usize {
-        self.bounds.step(STEP_KEYS_MAX)
+    /// Returns [`STEP_KEYS_MAX`], unless the bounds lower it.
+    pub(crate) fn step_keys(&self) -> usize {
+        self.bounds.read_keys(STEP_KEYS_MAX)
+    }
+
+    /// Returns [`CLIENT_STEP_BYTES_MAX`], unless the bounds lower it.
+    pub(crate) fn client_step_bytes(&self) -> usize {
+        self.bounds.read_bytes(CLIENT_STEP_BYTES_MAX)
     }
 }

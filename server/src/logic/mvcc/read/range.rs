@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::point::UnreadRows;
 use super::sorted::Sorted;
-use super::{CLIENT_STEP_BYTES_MAX, Pin, ReadError, RowsSize, STEP_KEYS_MAX, View};
+use super::{Pin, ReadError, RowsSize, STEP_KEYS_MAX, View};
 use crate::logic::mvcc::index::Version;
 use crate::logic::mvcc::stored::{self, KeyValue, Numbers};
 use crate::logic::mvcc::{
@@ -210,7 +210,7 @@ impl RangeRead {
         let Phase::Reply { rest, .. } = &mut self.phase else { return self.scan() };
         let key_space = self.view.read_pinned(&self.pin)?;
         let (mut found, mut bytes) = (Vec::new(), 0);
-        while bytes < CLIENT_STEP_BYTES_MAX
+        while bytes < self.view.client_step_bytes()
             && found.len() < self.view.step_keys()
             && let Some(mut next) = rest.take_first()
         {
@@ -240,6 +240,7 @@ impl RangeRead {
         if query.count_only && is_counted {
             return Ok((Vec::new(), true));
         }
+        let bytes_max = self.view.client_step_bytes();
         let (mut found, mut bytes, mut is_complete) = (Vec::new(), 0, false);
         let visit = &mut |key: &[u8], version: &Version| {
             *seen += 1;
@@ -254,7 +255,7 @@ impl RangeRead {
                 bytes += if replies || reads_values { next.reply_bytes } else { 0 };
                 found.push(next);
             }
-            bytes < CLIENT_STEP_BYTES_MAX
+            bytes < bytes_max
         };
         let keys_max = self.view.step_keys();
         *after = key_space.index().walk(&query.keys, after.as_deref(), *at, keys_max, visit);
@@ -412,7 +413,7 @@ impl Count {
             Self::Counting { count, from, upto } => (count, from, upto),
             Self::Known(_) | Self::Unknown => return true,
         };
-        let changes_max = key_space.bounds().step(STEP_KEYS_MAX);
+        let changes_max = key_space.bounds().read_keys(STEP_KEYS_MAX);
         *self = match key_space.window.growth(range, (from, upto), changes_max) {
             None => Self::Unknown,
             Some((growth, None)) => Self::Known(count - growth),

@@ -6,7 +6,7 @@ use crate::logic::mvcc::{KeyRange, Revision};
 
 /// The rows of one step. A write waits for a step several times on its way, and a scan has no pauses for the network
 /// as a range has. So its steps are shorter.
-const STEP_ROWS_MAX: usize = if cfg!(test) { STEP_KEYS_MAX } else { STEP_KEYS_MAX / 4 };
+const STEP_ROWS_MAX: usize = STEP_KEYS_MAX / 4;
 
 /// Adds up the rows of each key, in steps.
 ///
@@ -33,7 +33,7 @@ impl UsageRead {
         visit: &mut dyn FnMut(&[u8], KeyRows),
     ) -> Result<bool, ReadError> {
         let at = Revision::end_of(pin.revision());
-        let rows_max = view.bounds().step(STEP_ROWS_MAX);
+        let rows_max = view.bounds().read_keys(STEP_ROWS_MAX);
         let key_space = view.read_pinned(pin)?;
         let from = self.position.take();
         self.position = key_space.index().sum_rows(&self.keys, from, at, rows_max, visit);

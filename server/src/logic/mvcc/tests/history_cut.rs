@@ -4,12 +4,17 @@ use proptest::prelude::*;
 
 use super::store::Store;
 use crate::logic::mvcc::{
-    Cut, CutGoal, CutStep, DeleteRange, HistoryCut, KeyRange, KeySpace, Limits, Op, Put, Row, Txn,
-    key_of_row,
+    Bounds, Cut, CutGoal, CutStep, DeleteRange, HistoryCut, KeyRange, KeySpace, Limits, Op, Put,
+    Row, Txn, key_of_row,
 };
 
 /// The bytes of a value for one of a few keys, or `None` for a deletion.
 type Change = (u8, Option<usize>);
+
+/// Returns a key space in which each step of a search visits only four keys and rows.
+fn new_key_space() -> KeySpace {
+    KeySpace::new(Limits { bounds: Bounds::for_reads(4, usize::MAX), ..Limits::window(0) })
+}
 
 fn change() -> impl Strategy<Value = Change> {
     let value_bytes = prop_oneof![8 => 0..40usize, 1 => Just(5000usize)];
@@ -48,7 +53,7 @@ fn kept_bytes(rows: &[Row], revision: i64) -> u64 {
 #[test]
 fn cut_passes_a_mass_deletion_only_if_the_older_history_is_not_enough() {
     for old_versions in 0..30 {
-        let mut keys = KeySpace::new(Limits::window(0));
+        let mut keys = new_key_space();
         apply(&mut keys, &[(0, Some(9)), (1, Some(5000)), (2, Some(5000))]);
         (0..old_versions).for_each(|_| apply(&mut keys, &[(0, Some(9))]));
         let old_bytes = keys.sizes().in_use_bytes - keys.live_bytes();
@@ -76,7 +81,7 @@ fn cut_passes_a_mass_deletion_only_if_the_older_history_is_not_enough() {
 
 #[test]
 fn cut_stops_before_keys_that_were_deleted_one_by_one() {
-    let mut keys = KeySpace::new(Limits::window(0));
+    let mut keys = new_key_space();
     (1..=40).for_each(|key| apply(&mut keys, &[(key, Some(1000))]));
     (0..30).for_each(|_| apply(&mut keys, &[(0, Some(1000))]));
     let before_deletions = keys.current_revision();
@@ -98,7 +103,7 @@ fn cut_stops_before_keys_that_were_deleted_one_by_one() {
 
 #[test]
 fn compaction_is_real_at_each_revision_that_a_write_has_made() {
-    let mut keys = KeySpace::new(Limits::window(0));
+    let mut keys = new_key_space();
     for change in [(0, Some(1)), (1, Some(1)), (0, None), (1, Some(2))] {
         apply(&mut keys, &[change]);
     }
@@ -119,7 +124,7 @@ proptest! {
         compacted_percent in 0..80i64,
         goal_percent in 0..110u64,
     ) {
-        let mut keys = KeySpace::new(Limits::window(0));
+        let mut keys = new_key_space();
         apply(&mut keys, &[(0, Some(1))]);
         revisions.iter().for_each(|changes| apply(&mut keys, changes));
         let current = keys.current_revision();

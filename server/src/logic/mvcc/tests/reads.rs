@@ -2,13 +2,11 @@
 
 use std::sync::Arc;
 
-use super::plain;
 use super::store::Store;
-use crate::logic::mvcc::read::{
-    CompactionWait, HashRead, PIN_MS_MAX, Pin, ReadError, STEP_BYTES_MAX, STEP_KEYS_MAX, View,
-};
+use super::{STEP_BYTES, STEP_KEYS, plain, small_reads};
+use crate::logic::mvcc::read::{CompactionWait, HashRead, PIN_MS_MAX, Pin, ReadError, View};
 use crate::logic::mvcc::{
-    CachedRows, DeleteRange, KeyRange, KeySpace, Limits, Put, RangeQuery, Revision, RevisionBounds,
+    CachedRows, DeleteRange, KeyRange, KeySpace, Put, RangeQuery, Revision, RevisionBounds,
     RowsError, Sort, SortTarget,
 };
 
@@ -42,7 +40,7 @@ fn evict_all(view: &View) -> usize {
 
 /// Returns a view of 20 keys with 3 versions each, and the state store with their rows. The window is empty.
 fn flushed_view(value: &str) -> (Arc<View>, Store) {
-    let (view, store) = (View::new(KeySpace::new(Limits::window(0))), Store::default());
+    let (view, store) = (View::new(KeySpace::new(small_reads(0))), Store::default());
     for version in 1..=3 {
         for key in 0..20 {
             // 7 is coprime to 20, so the values are not in the order of the keys.
@@ -152,19 +150,19 @@ fn every_step_reads_few_rows_and_bytes() {
         }
         let mut hash = view.hash_kv(0).unwrap();
         while hash.step(&store).unwrap().is_none() {}
-        assert!(store.asked.lock().iter().all(|rows| *rows <= STEP_KEYS_MAX));
-        assert!((1..STEP_BYTES_MAX + 100).contains(&*store.largest_read_bytes.lock()));
+        assert!(store.asked.lock().iter().all(|rows| *rows <= STEP_KEYS));
+        assert!((1..STEP_BYTES + 100).contains(&*store.largest_read_bytes.lock()));
     }
 }
 
 #[test]
 fn eviction_releases_lock_after_few_rows() {
-    let (view, store) = (View::new(KeySpace::new(Limits::window(0))), Store::default());
+    let (view, store) = (View::new(KeySpace::new(small_reads(0))), Store::default());
     for key in 0..100 {
         view.write().put(&put(format!("k{key:02}"), "v"), &store).unwrap().unwrap();
     }
     flush(&view, &store);
-    assert!(evict_all(&view) >= 100 / STEP_KEYS_MAX);
+    assert!(evict_all(&view) >= 100 / STEP_KEYS);
     assert!(view.read().recent(Revision::new(101, 0)).is_none(), "everything was evicted");
 }
 
@@ -304,7 +302,7 @@ fn hash_may_take_longer_than_a_pin() {
 /// 3.0, but its hash does not cover it.
 #[test]
 fn hashes_equal_those_of_etcd() {
-    let (view, store) = (View::new(KeySpace::new(Limits::window(0))), Store::default());
+    let (view, store) = (View::new(KeySpace::new(small_reads(0))), Store::default());
     let put_and_delete = |key: &'static str| {
         view.write().put(&put(key.to_owned(), "1"), &store).unwrap().unwrap();
         let keys = KeyRange::single(key.into());
@@ -355,7 +353,7 @@ fn compaction_reads_no_rows_that_the_flusher_hashed() {
 fn hash_of_a_compaction_equals_a_full_hash() {
     for seed in quorate_seeds::seeds(50) {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let (view, store) = (View::new(KeySpace::new(Limits::window(0))), Store::default());
+        let (view, store) = (View::new(KeySpace::new(small_reads(0))), Store::default());
         for _ in 0..20 {
             let mut stored_revision = view.current_revision();
             for _ in 0..rng.usize(1..20) {
@@ -414,7 +412,7 @@ fn later_compactions_hash_only_the_changes() {
         let steps = (1..).find(|_| read.step(&store).unwrap().is_some()).unwrap();
         assert_eq!(finish_hash(read, &store), full);
         assert_eq!(*store.largest_read_bytes.lock() > 0, round == 0);
-        assert_eq!(steps > 2000 / STEP_KEYS_MAX / 2, round == 0, "{steps} steps");
+        assert_eq!(steps > 2000 / STEP_KEYS / 2, round == 0, "{steps} steps");
         compact(&view, &store, revision);
     }
 }

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::plain;
 use super::store::Store;
+use super::{plain, small_reads};
 use crate::logic::mvcc::read::View;
 use crate::logic::mvcc::{
-    Applied, Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, KeySpace, Limits,
-    MvccError, Op, Outcome, Put, RangeQuery, Revision, ScanBounds, Txn,
+    Applied, Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, KeySpace, MvccError, Op,
+    Outcome, Put, RangeQuery, Revision, ScanBounds, Txn,
 };
 
 fn new_key_space() -> KeySpace {
-    KeySpace::new(Limits::window(1 << 30))
+    KeySpace::new(small_reads(1 << 30))
 }
 
 fn put(key: impl Into<Bytes>, value: Option<&'static str>, lease: Option<i64>) -> Op {
@@ -91,7 +91,7 @@ fn transactions_may_nest_deeply() {
 
 #[test]
 fn compare_reads_few_rows_at_a_time() {
-    let (mut key_space, store) = (KeySpace::new(Limits::window(0)), Store::default());
+    let (mut key_space, store) = (KeySpace::new(small_reads(0)), Store::default());
     let keys = (0..100).map(|key| (format!("k{key:02}"), if key == 50 { "b" } else { "a" }));
     let puts = keys.map(|(key, value)| put(key, Some(value), Some(0)));
     apply(&mut key_space, puts.collect()).unwrap();

@@ -55,7 +55,7 @@ fn replica(id: u64, initial: &[u64]) -> Replica {
         divergence_check: DivergenceCheck::EntriesAndCompactions,
         boot_nonce: 1,
     };
-    let view = View::new(KeySpace::new(Limits::window(1 << 20)));
+    let view = View::new(KeySpace::new(small_reads(1 << 20)));
     Replica::new(config, recovered, view, Arc::new(Store::default())).unwrap()
 }
 

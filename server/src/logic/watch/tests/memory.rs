@@ -5,15 +5,15 @@ use super::super::new_rows::STEP_MATCHES_MAX;
 use super::super::pull::PULL_BYTES_MAX;
 use super::super::stream::NOTICES_MAX;
 use super::*;
-use crate::logic::mvcc::{Bounds, Revision};
+use crate::logic::mvcc::Revision;
 
 const LOG_BYTES_MAX: usize = 64 << 10;
 
 impl WatchTest {
     /// Returns a test with one stream and an event log for some hundred events.
     fn with_event_log() -> Self {
-        let hub = Hub::new(1, FRAGMENT_BYTES, LOG_BYTES_MAX, 1, Bounds::default());
-        let view = View::new(KeySpace::new(Limits::window(1 << 20)));
+        let hub = Hub::new(1, FRAGMENT_BYTES, LOG_BYTES_MAX, 1, SMALL_READS);
+        let view = View::new(KeySpace::new(small_reads(1 << 20)));
         let mut test = Self { hub, view, ..Self::new() };
         test.step(Step::Open);
         test

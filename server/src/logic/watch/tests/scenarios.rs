@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::logic::mvcc::Revision;
-use crate::logic::mvcc::read::STEP_KEYS_MAX;
+use crate::logic::mvcc::tests::STEP_KEYS;
 
 const ALL: (u8, u8) = (0, 1);
 
@@ -87,7 +87,7 @@ fn watcher_wakes_when_revision_is_complete() {
         Op::Put(Put { key, value: Some("v".into()), lease: Some(0), prev_kv: false })
     };
     // The revision takes two steps. The first step has the watched key.
-    let success = (0..STEP_KEYS_MAX * 3 / 2).map(put).collect();
+    let success = (0..STEP_KEYS * 3 / 2).map(put).collect();
     let txn = Txn { compares: Vec::new(), success, failure: Vec::new() };
     test.view.write().txn(&txn, &|_| true, &test.store).unwrap().unwrap();
     test.current += 1;

@@ -628,13 +628,17 @@ pub(crate) mod tests {
     use crate::member::peer::Peers;
     use crate::telemetry::Metrics;
 
-    /// A handle whose owner never answers.
+    /// The keys that one step of a read examines in these tests.
+    pub(crate) const STEP_KEYS: usize = 7;
+
+    /// A handle whose owner never answers. A few dozen keys make a read of many steps.
     pub(crate) fn handle(request_timeout: Option<Duration>) -> Handle {
+        let bounds = Bounds::for_reads(STEP_KEYS, 100);
         let metrics = Arc::new(Metrics::new(&[], false));
         let parts = Parts {
-            view: View::new(KeySpace::new(Limits::window(1 << 20))),
+            view: View::new(KeySpace::new(Limits { bounds, ..Limits::window(1 << 20) })),
             rows: Arc::new(Store::default()),
-            watches: Watches::new(Hub::new(1, 1 << 20, 1 << 20, 1, Bounds::default())),
+            watches: Watches::new(Hub::new(1, 1 << 20, 1 << 20, 1, bounds)),
             peers: Arc::new(Peers::new(1, &Member::default(), metrics)),
             first_id: 1,
             request_bytes_max: 1 << 20,

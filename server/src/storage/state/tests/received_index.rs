@@ -8,8 +8,9 @@ use crate::storage::index_file::{Expected, IndexFileReader, adopt, load_newest};
 
 const SNAP: &str = "member/snap";
 const INDEX: &str = "member/index";
-const REVISION: i64 = 60;
-const ENOUGH_BYTES: usize = 1 << 20;
+/// An index file needs a second chunk for this many rows.
+const REVISION: i64 = 2500;
+const ENOUGH_BYTES: usize = 4 << 20;
 
 fn head() -> StateHead {
     StateHead { index: 40, term: 2, revision: REVISION, ..StateHead::default() }
@@ -43,7 +44,7 @@ fn receive(fs: &TestFs, rows: &[Row], free_memory_bytes: usize) {
     receiver.set_free_memory(free_memory_bytes);
     let meta = MetaRecords { compact_scheduled: 9, compact_finished: 4, ..MetaRecords::default() };
     receiver.append(&StatePart { records: meta.to_rows(), rows: Vec::new() }).unwrap();
-    for rows in rows.chunks(10) {
+    for rows in rows.chunks(400) {
         receiver.append(&StatePart { records: Vec::new(), rows: rows.to_vec() }).unwrap();
     }
     receiver.finish().unwrap();
@@ -69,10 +70,11 @@ fn received_store_brings_the_index_of_its_rows() {
     assert_eq!((reader.head().flushed_revision, reader.head().compact_revision), (REVISION, 4));
 
     let [mut of_file, mut of_rows] = [(); 2].map(|()| KeySpace::restore(Limits::window(0)));
-    reader.for_each(|chunk| of_file.index_chunk(&chunk.unwrap()).unwrap());
+    let chunks = Vec::from_iter(reader.map(Result::unwrap));
+    assert!(chunks.len() > 1, "the test must cross a chunk boundary");
+    chunks.iter().for_each(|chunk| of_file.index_chunk(chunk).unwrap());
     rows.iter().for_each(|row| of_rows.row(row).unwrap());
     let expected: Vec<_> = of_rows.chunks(REVISION).collect();
-    assert!(expected.len() > 10);
     assert_eq!(of_file.chunks(REVISION).collect::<Vec<_>>(), expected);
 }
 
