@@ -91,7 +91,6 @@ tables:
       - ["CPU of 10,000 puts", put, put_cpu, s]
       - &latency ["median latency of a put, one client", latency, lone_p50, µs]
       - [CPU per linearizable get, get, get_cpu, µs]
-      - [CPU per range of 500 values of 4 KB, get, range_500_cpu, µs]
   - heading: One member
     ratios:
       - ["CPU per event for 10,000 watchers of one prefix", fan-out, fan_out_cpu, µs]
@@ -109,7 +108,6 @@ tables:
     ratios:
       - [p99 of a put beside the lists, greedy, listed_put, ms]
       - [peak memory of the leader meanwhile, greedy, listed_memory, MiB]
-      - [time of 160 lists, greedy, list_flood_time, s]
       - [p99 of a put beside the puts, greedy, written_put, ms]
       - ["time of 10,000 large puts", greedy, write_flood_time, s]
   - heading: Ten times the store
@@ -122,9 +120,7 @@ tables:
       - [10M keys, 10m-keys, ours]
     values:
       - ["compaction of 1,000 changes, mean of up to 20: CPU", compaction_cpu, ms]
-      - ["the same: written", compaction_written, MiB]
       - ["first compaction after a start: CPU", first_compaction_cpu, ms]
-      - ["mix: written a minute", mix_written, MiB]
       - ["mix: put p99", mix_put_p99, ms]
       - ["mix: memory", mix_memory_mib, MiB]
       - ["start after `kill -9`", compacted_start, s]
@@ -138,30 +134,25 @@ tables:
       - [peak of anonymous memory, pods, pods_memory, MiB]
       - [CPU per page of 500 Pods, pods, pods_list_cpu, ms]
       - [p99 of an update during a compaction of uncached rows, pods, pods_compaction_p99, ms]
-      - [time of that compaction, pods, pods_compaction_time, s]
-      - ["time of 10,000 updates from 64 clients", pods, pods_flood_time, s]
-      - [p99 of the watcher's lag meanwhile, pods, pods_watcher_p99, ms]
+      - ["p99 of the watcher's lag in a flood of 10,000 updates", pods, pods_watcher_p99, ms]
       - [time of a backup of the Pods, pods, pods_backup, s]
       - [time of its restore, pods, pods_restore, s]
   - heading: Kubernetes' largest clusters
     ratios:
       - [state store without compression, pods-uncompressed, plain_pods_store, MiB]
       - ["state store of encrypted Pods, with compression", pods-uncompressed, encrypted_pods_store, MiB]
-      - [CPU per update of encrypted Pods, pods-uncompressed, encrypted_pods_cpu, µs]
   - heading: A store like a cluster's
     ratios:
       - &backup [time of a backup, objects, backup_time, s]
       - [time of a restore, objects, restore_time, s]
       - &restore [CPU of a restore, objects, restore_cpu, s]
       - [syncs of a restore, objects, restore_syncs, ""]
-      - [time from the snapshot file to the first read, objects, first_read, s]
       - [time until a new member has all objects, objects, join_time, s]
       - [CPU of both members meanwhile, objects, join_cpu, s]
       - [CPU per range of 500 objects, objects, list_cpu, µs]
       - &store [state store, objects, store_mib, MiB]
   - heading: A store like a cluster's
     ratios:
-      - ["time to restore values of 4,000 B", objects-4000, restore_time, s]
       - ["state store after restoring values of 4,000 B", objects-4000, restored_mib, MiB]
 
 # The tables of docs/contributing/measurements.md. A row that etcd wins belongs in `tables`.
