@@ -69,15 +69,30 @@ impl Replica {
         message: &Message,
         knows_incarnation: impl FnOnce() -> bool,
     ) -> Result<(), Fatal> {
-        if !self.is_only_voter() || !needs_several_voters(message.kind()) {
+        if !needs_several_voters(message.kind()) {
             return Ok(());
         }
-        let is_removed = self.machine.removed().any(|id| id == message.from());
+        self.check_voting_peer(message.from(), knows_incarnation)
+    }
+
+    /// As [`Replica::check_only_voter`], for a peer that is known to have sent a message that only a voter sends.
+    ///
+    /// # Errors
+    /// [`Fatal::RolledBack`]: the process must end.
+    pub(crate) fn check_voting_peer(
+        &mut self,
+        peer_id: u64,
+        knows_incarnation: impl FnOnce() -> bool,
+    ) -> Result<(), Fatal> {
+        if !self.is_only_voter() {
+            return Ok(());
+        }
+        let is_removed = self.machine.removed().any(|id| id == peer_id);
         let has_pending_change = self.consensus.pending_conf_changes().next().is_some();
         if is_removed || has_pending_change || !knows_incarnation() {
             return Ok(());
         }
-        Err(self.end_as_reverted(message.from()))
+        Err(self.end_as_reverted(peer_id))
     }
 
     /// Notes that a message of `peer_id` has revealed the rollback, and returns the error with which the process ends.

@@ -33,6 +33,29 @@ pub(super) enum Admitted {
 }
 
 impl Peers {
+    /// Checks the greeting of a first request, and follows the level of a caller that is admitted as a peer.
+    ///
+    /// # Errors
+    /// The refusal for the caller.
+    pub(super) async fn check_greeting(
+        &self,
+        greeting: Option<Greeting>,
+        call: Call,
+        handle: &Handle,
+    ) -> Result<(Greeting, Admitted), Status> {
+        let greeting =
+            greeting.ok_or_else(|| Status::invalid_argument("the request has no greeting"))?;
+        let admitted = self.admit(&greeting, call, handle).await.inspect_err(|status| {
+            // The caller tries again all the time, and logs the reason once.
+            let (peer_id, reason) = (format!("{:x}", greeting.from), status.message());
+            tracing::debug!(peer_id, reason, "refused a peer");
+        })?;
+        if admitted == Admitted::AsPeer {
+            level::follow(greeting.to, greeting.level, handle).await?;
+        }
+        Ok((greeting, admitted))
+    }
+
     /// Checks a caller. Call this for every request, because the member list and the process at a URL change.
     ///
     /// # Errors

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  owner thread           thread "peers"                                 other member
-//!  Effect::Send    ->  Queue -> connection::run   == Peer.Raft ==>  service -> queue of its owner thread
+//!  Effect::Send    ->  Queue -> connection::run   == Peer.Raft ==>  inbound -> queue of its owner thread
 //!  Handle::renew   ->  Peers::ask -> Renewals     == Peer.Ask  ==>  service -> its Handle
 //! ```
 //!
@@ -27,6 +27,7 @@ mod counts;
 mod disks;
 mod exit;
 mod identity;
+mod inbound;
 mod join;
 mod level;
 mod outgoing;

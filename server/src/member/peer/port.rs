@@ -8,7 +8,7 @@
 //!
 //! Until then, the callers share a small budget of memory. The callers of [`pages`] never leave that budget.
 //!
-//! The check of the greeting only lifts limits. `service` still checks the caller of each request.
+//! The check of the greeting only lifts limits. `service` and `inbound` still check the caller of each request.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -266,7 +266,9 @@ async fn route(
         let call = if method == "/Raft" { Call::Raft } else { Call::Other };
         let admitted = async {
             if !is_awaited {
-                service.member()?.check(request.body_mut().greeting().await, call).await?;
+                let member = service.member()?;
+                let greeting = request.body_mut().greeting().await;
+                member.peers.check_greeting(greeting, call, &member.handle).await?;
             }
             Ok::<_, Status>(())
         };

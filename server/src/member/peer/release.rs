@@ -16,9 +16,13 @@
 //!
 //! **The exception.** An only voter needs no peer to serve, so a partition does not stop one whose disk was rolled back.
 //! Only the heartbeat or vote request of a peer makes it exit: see `logic/replica/only_voter.rs`. So these messages still
-//! reach an only voter, whichever side is the old one. That is safe, because an only voter passes none of them to Raft. At
-//! worst it gets a second voter while such a message is on its way, and the message then counts like one that was sent
-//! before the upgrade.
+//! reach an only voter, whichever side is the old one:
+//!
+//! - If this member is the only voter, it admits the old peer as a *witness*. `inbound` then tells the owner thread only that
+//!   the peer acts as a voter. No message of a witness reaches Raft, and its level, quota and lineage are ignored.
+//! - If the old member is the only voter, this member sends it those messages, and no entries. An only voter passes none of
+//!   them to Raft. At worst it gets a second voter while such a message is on its way, and the message then counts like one
+//!   that was sent before the upgrade.
 //!
 //! A newer peer is always accepted. Only the newer release knows which release came before it, and it makes this check.
 //!

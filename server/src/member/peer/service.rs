@@ -8,28 +8,23 @@ use std::time::Instant;
 
 use quorate_proto::quoratepb::peer_server::Peer as PeerRpc;
 use quorate_proto::quoratepb::{
-    AskReply, AskRequest, Greeting, ListMembersReply, ListMembersRequest, PingReply, PingRequest,
-    RaftReply, RaftRequest, StateReply, StateRequest,
+    AskReply, AskRequest, ListMembersReply, ListMembersRequest, PingReply, PingRequest, RaftReply,
+    RaftRequest, StateReply, StateRequest,
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::admission::{Admitted, Call};
+use super::admission::Call;
 use super::callers::{Callers, Invitation};
-use super::counts::PeerCounts;
-use super::exit::InboundStream;
+use super::inbound::Inbound;
 use super::join::Search;
 use super::progress::{self, Arrivals};
 use super::repair::{self, Awaited, TICKET_KEY};
 use super::state::{self, Receiver, StateStorage};
-use super::{
-    PeerSecurity, Peers, SILENCE_MAX, Shared, connection, convert, disks, level, port, release,
-    reports,
-};
+use super::{PeerSecurity, Peers, SILENCE_MAX, connection, convert, disks, port, release, reports};
 use crate::config::ListenAddr;
-use crate::logic::consensus::Message;
 use crate::logic::replica::{PeerData, PeerState};
 use crate::member::net::{Acceptor, ConnectionLimit, ListenError, Listener};
 use crate::member::runtime::handle::{Answer, Handle, PeerRuntime, Question, RequestError};
@@ -209,23 +204,6 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// Checks the greeting of a first request.
-    pub(super) async fn check(
-        &self,
-        greeting: Option<Greeting>,
-        call: Call,
-    ) -> Result<Greeting, Status> {
-        let greeting =
-            greeting.ok_or_else(|| Status::invalid_argument("the request has no greeting"))?;
-        self.peers.admit(&greeting, call, &self.handle).await.inspect_err(|status| {
-            // The caller tries again all the time, and logs the reason once.
-            let (peer_id, reason) = (format!("{:x}", greeting.from), status.message());
-            tracing::debug!(peer_id, reason, "refused a peer");
-        })?;
-        level::follow(greeting.to, greeting.level, &self.handle).await?;
-        Ok(greeting)
-    }
-
     /// Answers a question, and continues the trace of the peer's request with the stages on this member.
     async fn answer_traced(
         &self,
@@ -241,73 +219,6 @@ impl Member {
             span.end(code, (&stopwatch.stop(Instant::now()), began.elapsed()), Vec::new());
         }
         answer
-    }
-
-    /// Takes the requests of a stream until the stream ends or a request is refused.
-    async fn receive_all(
-        &self,
-        mut requests: Streaming<RaftRequest>,
-        greeting: &Greeting,
-    ) -> Result<(), Status> {
-        let Shared { metrics, member_id, peers, .. } = &*self.peers.shared;
-        let peer = peers.read().get(&greeting.from).cloned();
-        let _counted = peer.map(|peer| InboundStream::new(peer, &self.handle));
-        let counts = PeerCounts::new(metrics, *member_id, greeting.from);
-        let mut is_witness_known = false;
-        self.handle.take_lineage(greeting.from, greeting.process_id, None);
-        while let Ok(Some(request)) = requests.message().await {
-            let bytes = request.messages.iter().map(|message| message.len() as u64).sum();
-            counts.received_bytes.inc_by(bytes);
-            self.receive(request, greeting, &mut is_witness_known).await.inspect_err(|status| {
-                counts.received_failures.inc();
-                let peer_id = format!("{:x}", greeting.from);
-                tracing::warn!(peer_id, reason = status.message(), "refused a message of a peer");
-            })?;
-        }
-        Ok(())
-    }
-
-    /// Passes raft messages of a peer on to the owner thread. `is_witness_known` is set once the owner thread knows with
-    /// which incarnation the peer lists this member, so that a stream costs at most one such question.
-    async fn receive(
-        &self,
-        request: RaftRequest,
-        greeting: &Greeting,
-        is_witness_known: &mut bool,
-    ) -> Result<(), Status> {
-        level::follow(greeting.to, request.level, &self.handle).await?;
-        // This member may have learned more since the greeting.
-        let admitted = self.peers.admit(greeting, Call::Raft, &self.handle).await?;
-        if request.lineage.is_some() {
-            self.handle.take_lineage(
-                greeting.from,
-                greeting.process_id,
-                request.lineage.map(Into::into),
-            );
-        }
-        let traced = self.handle.traced_entries();
-        traced.add_hints(request.hints.into_iter().map(convert::hint_from));
-        for message in request.messages {
-            let message = Message::decode(message)
-                .map_err(|error| Status::invalid_argument(error.to_string()))?;
-            if message.from() != greeting.from {
-                let text = format!("the message claims to be from member {:x}", message.from());
-                return Err(Status::invalid_argument(text));
-            }
-            let may_prove_rollback = self.handle.may_prove_rollback(&message);
-            if admitted == Admitted::AsWitness && !may_prove_rollback {
-                continue;
-            }
-            if !*is_witness_known && may_prove_rollback {
-                *is_witness_known = Box::pin(self.peers.ask_witness(greeting, &self.handle)).await;
-            }
-            let acknowledged_index = message.acknowledged_index();
-            self.handle.queue().push_message(message);
-            if let Some(index) = acknowledged_index {
-                traced.note_response(greeting.from, index, || self.peers.label_of(greeting.from));
-            }
-        }
-        Ok(())
     }
 }
 
@@ -329,9 +240,7 @@ impl PeerRpc for Service {
         let reports = progress::is_announced(request.metadata()).then_some(arrivals_of(&request));
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap_or_default();
-        let greeting = member.check(first.greeting, Call::Raft).await?;
-        member.peers.refuse_leftover(&greeting, &member.handle).await?;
-        reports::take_quota(greeting.from, greeting.quota, &member.handle);
+        let inbound = Inbound::open(&member.peers, first.greeting, &member.handle).await?;
         let (replies, outgoing) = mpsc::channel(2);
         let accepted = RaftReply {
             version: release::VERSION.to_owned(),
@@ -341,9 +250,7 @@ impl PeerRpc for Service {
         };
         // Cannot fail: the receiver exists, and the channel is empty.
         let _ = replies.send(Ok(accepted)).await;
-        let service = self.clone();
         tokio::spawn(async move {
-            let Ok(member) = service.member() else { return };
             let reporting = async {
                 match &reports {
                     Some(arrivals) => arrivals.report(&replies).await,
@@ -353,7 +260,7 @@ impl PeerRpc for Service {
             // The end of this task closes the stream. The peer then connects again.
             let received = tokio::select! {
                 biased;
-                received = member.receive_all(requests, &greeting) => received,
+                received = inbound.receive_all(requests) => received,
                 never = reporting => match never {},
             };
             if let Err(status) = received {
@@ -377,7 +284,7 @@ impl PeerRpc for Service {
         let member = self.member()?;
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap_or_default();
-        member.check(first.greeting.clone(), Call::Other).await?;
+        member.peers.check_greeting(first.greeting.clone(), Call::Other, &member.handle).await?;
         // A cancelled call must not drop the open file on this thread, so the work has a task of its own.
         let service = self.clone();
         let receiving = tokio::spawn(async move {
@@ -440,7 +347,7 @@ impl PeerRpc for Service {
         let parent = request.metadata().get_bin(TRACE_KEY).and_then(|value| value.to_bytes().ok());
         let AskRequest { greeting, question } = request.into_inner();
         let member = self.member()?;
-        member.check(greeting, Call::Other).await?;
+        member.peers.check_greeting(greeting, Call::Other, &member.handle).await?;
         let question = question
             .and_then(convert::question_from)
             .ok_or_else(|| Status::unimplemented("this version does not know the question"))?;

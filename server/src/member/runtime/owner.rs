@@ -125,7 +125,11 @@ impl Owner<Threads> {
         while !self.flush_rest()? {
             let batch = self.handle.queue().next_batch(Instant::now() + tick);
             // Entries that still arrive would have to be flushed, too.
-            self.take(Batch { messages: Default::default(), ..batch })?;
+            self.take(Batch {
+                messages: Default::default(),
+                refused_voters: Default::default(),
+                ..batch
+            })?;
         }
         Ok(())
     }
@@ -379,6 +383,9 @@ impl<B: BackgroundWork> Owner<B> {
         for message in batch.messages {
             self.replica.check_only_voter(&message, || self.handle.is_witness(message.from()))?;
             self.replica.handle(Event::Message(Box::new(message)), &mut self.effects)?;
+        }
+        for id in batch.refused_voters {
+            self.replica.check_voting_peer(id, || self.handle.is_witness(id))?;
         }
         for id in self.handle.queue().take_exits() {
             self.replica.note_exit(id);

@@ -5,7 +5,7 @@
 //! them. Messages of peers are limited in number and in bytes, client requests in number. [`Handle`](super::Handle)
 //! limits the bytes of proposals.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
@@ -78,6 +78,8 @@ pub struct Batch {
     pub events: VecDeque<Event>,
     /// Messages of peers in the order of their arrival.
     pub(crate) messages: VecDeque<Message>,
+    /// See [`OwnerQueue::report_refused_voter`].
+    pub(crate) refused_voters: BTreeSet<u64>,
     /// Client requests in the order of their arrival.
     pub requests: VecDeque<Request>,
     pub(crate) stop: Option<Stop>,
@@ -139,6 +141,13 @@ impl OwnerQueue {
                 state.message_bytes += bytes;
                 state.batch.messages.push_back(message);
             }
+        });
+    }
+
+    /// Reports that a peer whose release is too old has sent a message that only a voter sends.
+    pub(crate) fn report_refused_voter(&self, id: u64) {
+        self.push(|state| {
+            state.batch.refused_voters.insert(id);
         });
     }
 
@@ -289,8 +298,9 @@ impl State {
 
 impl Batch {
     fn count(&self) -> usize {
-        let Self { events, messages, requests, stop } = self;
-        events.len() + messages.len() + requests.len() + usize::from(stop.is_some())
+        let Self { events, messages, refused_voters, requests, stop } = self;
+        let from_peers = messages.len() + refused_voters.len();
+        events.len() + from_peers + requests.len() + usize::from(stop.is_some())
     }
 }
 
