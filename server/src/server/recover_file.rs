@@ -435,6 +435,44 @@ mod tests {
     use std::fs;
 
     use super::*;
+    use crate::logic::state_machine::Member;
+    use crate::member::peer::Peers;
+    use crate::member::runtime::handle::tests::handle_with;
+    use crate::storage::os_fs::OsFs;
+    use crate::telemetry::Metrics;
+
+    /// Reviews the request of a survivor that has rejoined, has found no quorum, and has no patience left. Returns whether
+    /// it waits on, and the reason with which it stops.
+    async fn review_overdue_rejoin(peers: Peers) -> (bool, Option<Stop>) {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir(folder.path().join("member")).unwrap();
+        fs::write(folder.path().join("recover"), "ab c").unwrap();
+        let file = Arc::new(RecoverFile {
+            start_dir: folder.path().to_owned(),
+            cluster_id: 0xab,
+            name: "c".to_owned(),
+            fs: Arc::new(OsFs),
+            data_dir: folder.path().to_owned(),
+            wal_dir: None,
+            election_timeout: Duration::ZERO,
+        });
+        let request = file.read().unwrap();
+        let LeaveRequest::Open(name) = &request else { panic!("the request is {request:?}") };
+        file.mark(&format!("{name}{REJOINING}9-2")).unwrap();
+
+        let handle = handle_with(peers, Some(Duration::from_millis(1)));
+        let waits = file.review(&mut Some(request), &handle, Instant::now()).await.unwrap();
+        (waits, handle.queue().close().stop)
+    }
+
+    #[tokio::test]
+    async fn rejoined_survivor_waits_on_while_it_refuses_an_old_peer() {
+        let peers = Peers::new(0xab, &Member::default(), Arc::new(Metrics::new(&[], false)));
+        let restart = Some(Stop::Restart(REJOIN_FAILED));
+        assert_eq!(review_overdue_rejoin(peers.clone()).await, (false, restart));
+        peers.take_old_call();
+        assert_eq!(review_overdue_rejoin(peers).await, (true, None));
+    }
 
     #[test]
     fn only_other_entries_change_the_log() {

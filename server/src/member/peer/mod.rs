@@ -406,6 +406,14 @@ impl Peer {
 mod tests {
     use super::*;
 
+    impl Peers {
+        /// Lets a peer of release 0.7 call, which the gate refuses.
+        pub(crate) fn take_old_call(&self) {
+            let greeting = Greeting { version: "0.7.0".to_owned(), ..Greeting::default() };
+            assert!(self.shared.caller_gate.check(&greeting).is_err());
+        }
+    }
+
     #[test]
     fn single_peer_cannot_disown_known_member() {
         let members = [1, 2, 3].map(|id| Member { id, incarnation: id, ..Member::default() });

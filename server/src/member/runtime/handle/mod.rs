@@ -633,13 +633,18 @@ pub(crate) mod tests {
 
     /// A handle whose owner never answers. A few dozen keys make a read of many steps.
     pub(crate) fn handle(request_timeout: Option<Duration>) -> Handle {
-        let bounds = Bounds::for_reads(STEP_KEYS, 100);
         let metrics = Arc::new(Metrics::new(&[], false));
+        handle_with(Peers::new(1, &Member::default(), metrics), request_timeout)
+    }
+
+    /// As [`handle`], for a member with these `peers`.
+    pub(crate) fn handle_with(peers: Peers, request_timeout: Option<Duration>) -> Handle {
+        let bounds = Bounds::for_reads(STEP_KEYS, 100);
         let parts = Parts {
             view: View::new(KeySpace::new(Limits { bounds, ..Limits::window(1 << 20) })),
             rows: Arc::new(Store::default()),
             watches: Watches::new(Hub::new(1, 1 << 20, 1 << 20, 1, bounds)),
-            peers: Arc::new(Peers::new(1, &Member::default(), metrics)),
+            peers: Arc::new(peers),
             first_id: 1,
             request_bytes_max: 1 << 20,
             request_timeout,
