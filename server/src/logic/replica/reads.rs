@@ -68,7 +68,9 @@ impl Reads {
         if let Some(round) = &mut self.round {
             if now_tick >= round.sent_tick + RETRY_TICKS {
                 round.sent_tick = now_tick;
-                // A leader of release 0.1 puts this context into its heartbeats, where it must not occur twice.
+                // Each attempt has a context of its own, so that no leader can take a late heartbeat response for the
+                // confirmation of this attempt. That is a second guard: each leader with which this member connects
+                // already gives its heartbeats unique contexts, in `Consensus::start_read_round`.
                 let context = [&round.context[..], &now_tick.to_be_bytes()].concat();
                 // Without a leader, the next one gets the reads in a new round.
                 let _ = consensus.read_index(&context);
