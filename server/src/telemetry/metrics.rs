@@ -147,9 +147,8 @@ metrics! {
         proposals_pending: IntGauge =
             "etcd_server_proposals_pending", "Proposals that are not committed yet.";
         proposals_failed: IntCounter = "etcd_server_proposals_failed_total", "Failed proposals.";
-        // Only for etcd's dashboards. It stays 0, because a member installs a state by a restart.
-        _snapshot_installs: IntGauge =
-            "etcd_server_snapshot_apply_in_progress_total", "1 while a state snapshot is installed.";
+        snapshot_installs: IntGauge =
+            "etcd_server_snapshot_apply_in_progress_total", "1 while a state snapshot is received, until the member restarts with it.";
         late_heartbeats: IntCounter =
             "etcd_server_heartbeat_send_failures_total", "Heartbeats that the leader sent too late.";
         id: IntGaugeVec = "etcd_server_id", "1 for the ID of this member.", ["server_id"];
@@ -268,7 +267,7 @@ metrics! {
     }
     compression: CompressionMetrics {
         is_compressed: IntGauge =
-            "quorate_state_store_compressed", "1 if the state store may have compressed rows, so that release 0.7 refuses it.";
+            "quorate_state_store_compressed", "1 if the state store may have compressed values.";
     }
     slow_disks: SlowDiskMetrics {
         is_slow: IntGaugeVec =

@@ -134,8 +134,9 @@ impl PeerServer {
     /// Connects to the peers, and answers them.
     pub(crate) fn start(self, peers: Peers, handle: Handle, storage: StateStorage) {
         peers.shared.security.get_or_init(|| self.service.security);
+        let receiver = Receiver::new(storage, peers.shared.metrics.raft.snapshot_installs.clone());
         // The thread waits for this.
-        let _ = self.start.send(Member { peers, handle, receiver: Receiver::new(storage) });
+        let _ = self.start.send(Member { peers, handle, receiver });
     }
 }
 

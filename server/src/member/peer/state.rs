@@ -34,6 +34,7 @@ use crate::storage::state::{
     Compression, Fault, Identity, ReceiveError, SentForms, SentPart, SentRow, StateHead,
     StateReceiver, StateSource, remove_received,
 };
+use crate::telemetry::IntGauge;
 
 /// Parts that wait for the socket.
 const PARTS_AHEAD: usize = 2;
@@ -264,11 +265,13 @@ pub(super) struct Receiver {
     storage: Arc<StateStorage>,
     /// Held during a transfer. Has the last attempt, if that has lacked space.
     busy: Mutex<Option<Misfit>>,
+    /// Stays 1 after a state that the member needs, because a new process installs that state.
+    in_progress: IntGauge,
 }
 
 impl Receiver {
-    pub(super) fn new(storage: StateStorage) -> Self {
-        Self { storage: Arc::new(storage), busy: Mutex::default() }
+    pub(super) fn new(storage: StateStorage, in_progress: IntGauge) -> Self {
+        Self { storage: Arc::new(storage), busy: Mutex::default(), in_progress }
     }
 
     /// Stores a state, and offers it to the owner. If the member needs it, the process starts again with it.
@@ -300,6 +303,7 @@ impl Receiver {
             size_bytes = head.size_bytes,
             "receiving a state snapshot, because this member lags too far for the log"
         );
+        self.in_progress.set(1);
         let stored = store(self.storage.clone(), &head, first, requests).await;
         // If the plain rows had room, another program may have filled the disk for a moment.
         let fits_plain = free_bytes >= head.size_bytes.saturating_add(space.low_bytes());
@@ -309,9 +313,12 @@ impl Receiver {
             Misfit { size_bytes: head.size_bytes, free_bytes, until, refusal }
         });
         stored.inspect_err(|status| {
+            self.in_progress.set(0);
             tracing::warn!(reason = status.message(), "cannot receive the state snapshot");
         })?;
-        if offer(handle, &head).await.map_err(|error| Status::unavailable(error.to_string()))? {
+        let is_needed = offer(handle, &head).await;
+        self.in_progress.set(i64::from(is_needed == Ok(true)));
+        if is_needed.map_err(|error| Status::unavailable(error.to_string()))? {
             return Ok(());
         }
         tracing::info!(index = head.index, "the state snapshot is not needed any more");
