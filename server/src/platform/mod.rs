@@ -23,6 +23,9 @@ mod system;
 #[path = "portable.rs"]
 mod system;
 
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
 pub(crate) use system::*;
 pub use system::{leave_batch_policy, own_program, set_process_name};
 
@@ -32,6 +35,11 @@ pub(crate) const OPENER: &str = if cfg!(target_os = "macos") { "open" } else { "
 /// The name that Go has for this system.
 pub(crate) const GO_OS: &str =
     if cfg!(target_os = "macos") { "darwin" } else { std::env::consts::OS };
+
+/// Returns the CPU time that the calling thread has used.
+pub(crate) fn thread_cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}
 
 /// The refusal of a task whose safety checks have no substitute.
 #[derive(Debug, thiserror::Error)]

@@ -23,10 +23,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
 
 use super::Account;
 use crate::member::fair::{Client, FairQueue, Ticket};
+use crate::platform::thread_cpu_time;
 
 /// The time that one refill adds.
 const REFILL_NS: i64 = 250_000;
@@ -81,10 +81,6 @@ impl CpuClock {
         // A poll that has blocked the thread is not free.
         elapsed.min(used.max(READING_INTERVAL))
     }
-}
-
-fn thread_cpu_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
 /// Notes that this thread has no task to run. During a flood that never happens, because the refills are a task.

@@ -7,7 +7,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::time::{ClockId, clock_gettime};
 use tokio::task::yield_now;
 use tokio::time::{Sleep, sleep};
 
@@ -152,7 +151,7 @@ impl Borrower {
     }
 
     fn take_usage(&mut self, elapsed: Duration) -> Usage {
-        let now = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+        let now = crate::platform::thread_cpu_time();
         let cpu_time = now.saturating_sub(std::mem::replace(&mut self.cpu_time, now));
         let working = elapsed.saturating_sub(std::mem::take(&mut self.waited));
         Usage { elapsed, cpu_time, mean_turn: working / std::mem::take(&mut self.waits).max(1) }
