@@ -127,7 +127,7 @@ impl AuthService {
         caller: &Caller,
         request: AuthenticateRequest,
     ) -> Result<AuthenticateResponse, Status> {
-        let _turn = caller.account.login_turn().await;
+        let _permit = caller.account.login_permit().await;
         for _ in 0..VERIFICATIONS_MAX {
             if let Some(token) = self.log_in(caller, &request).await? {
                 return Ok(AuthenticateResponse { header: self.header(), token });

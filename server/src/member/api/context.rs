@@ -28,7 +28,7 @@ use crate::logic::mvcc::read::{Pin, ReadError};
 use crate::logic::mvcc::{self, CachedRows, Compare, CompareRead, Revision};
 use crate::logic::state_machine::{self, with_author};
 use crate::member::fair::FairSemaphore;
-use crate::member::net::{CallMemory, OwedEvents, WriteTurn, confirm_caller};
+use crate::member::net::{CallMemory, OwedEvents, WritePermit, confirm_caller};
 use crate::member::quota::{Quotas, Reservation};
 use crate::member::runtime::handle::{
     Claim, Committed, Handle, Lane, PROPOSAL_BYTES_MIN, RequestError, Shortage,
@@ -300,7 +300,7 @@ impl Context {
         let handle = self.handle();
         let proposed = async {
             loop {
-                let turn = caller.account.turn(counted_bytes).await;
+                let permit = caller.account.write_permit(counted_bytes).await;
                 if !is_reserved {
                     self.shared.owed_events.let_pass(caller.account.proposal_bytes()).await;
                 }
@@ -318,7 +318,7 @@ impl Context {
                     }
                     // Without the box, each write would carry the memory of the rare case.
                     Err(shortage) => {
-                        Box::pin(self.await_room(caller, turn, bytes.len(), shortage)).await?;
+                        Box::pin(self.await_room(caller, permit, bytes.len(), shortage)).await?;
                     }
                 }
             }
@@ -351,21 +351,21 @@ impl Context {
         self.judge(caller, check).is_ok()
     }
 
-    /// Waits until the store has room for a command of `bytes`, which has the `turn` of its connection.
+    /// Waits until the store has room for a command of `bytes`, which has the `permit` of its connection.
     ///
-    /// Writes with a turn close the window of their connection, which may carry the keep-alives of leases. So the write gives
-    /// its turn back, and counts against another limit of its connection. A write beyond that limit keeps its turn, which
+    /// Writes with a permit close the window of their connection, which may carry the keep-alives of leases. So the write gives
+    /// its permit back, and counts against another limit of its connection. A write beyond that limit keeps its permit, which
     /// slows its client for the moment that a compaction usually takes, and is refused if the wait lasts longer.
     async fn await_room(
         &self,
         caller: &Caller,
-        turn: WriteTurn<'_>,
+        permit: WritePermit<'_>,
         bytes: usize,
         shortage: Shortage,
     ) -> Result<(), RequestError> {
         match caller.account.try_wait_for_room(bytes) {
             Some(_waiting) => {
-                drop(turn);
+                drop(permit);
                 self.handle().await_room(shortage, None).await
             }
             None => self.handle().await_room(shortage, Some(CLOSED_WINDOW_MS_MAX)).await,

@@ -1,4 +1,4 @@
-//! Sends a [`LargeRevision`] to the client of a watch stream, one piece in each turn.
+//! Sends a [`LargeRevision`] to the client of a watch stream, with one reservation for each piece.
 
 use std::sync::Arc;
 
@@ -13,9 +13,9 @@ use super::errors::{Refusal, reply_too_large};
 use crate::logic::mvcc::Rows;
 use crate::logic::mvcc::read::ReadError;
 use crate::logic::watch::{LargeRevision, PIECE_BYTES, Piece, StreamId};
-use crate::member::net::{fit_read_turn, wait_for_unmeasured_read_turn};
+use crate::member::net::{fit_read_reservation, reserve_for_unmeasured_read};
 
-/// The pieces of a large revision, each of which is read in a turn of its own.
+/// The pieces of a large revision, each of which is read under a reservation of its own.
 pub(super) type Pieces = BoxStream<'static, Result<Bytes, Status>>;
 
 struct Sending {
@@ -45,11 +45,11 @@ impl Sending {
         mut large: Box<LargeRevision>,
     ) -> Result<Option<(Bytes, Box<LargeRevision>)>, Status> {
         let Self { context, caller, stream } = self;
-        let has_turn = large.is_sending();
-        if has_turn {
+        let has_reservation = large.is_sending();
+        if has_reservation {
             // A piece may end with a row and a previous version of any size.
             let bytes_max = PIECE_BYTES + 2 * context.limits().request_bytes_max;
-            wait_for_unmeasured_read_turn(PIECE_BYTES, bytes_max).await;
+            reserve_for_unmeasured_read(PIECE_BYTES, bytes_max).await;
         }
         loop {
             let view = Arc::clone(context.handle().view());
@@ -60,8 +60,8 @@ impl Sending {
             (large, piece) = context.step(large, may_wait, step).await?;
             match piece {
                 Ok(Piece::Bytes(piece)) if !piece.is_empty() => {
-                    if has_turn {
-                        fit_read_turn(piece.len());
+                    if has_reservation {
+                        fit_read_reservation(piece.len());
                     }
                     return Ok(Some((piece, large)));
                 }

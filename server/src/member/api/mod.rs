@@ -63,7 +63,7 @@ mod top;
 mod usage;
 pub(crate) mod validate;
 pub(crate) mod watch;
-mod watch_turns;
+mod watch_reservations;
 
 pub(crate) use access::audit::CallDetails;
 pub use local_client::KeyWatch;

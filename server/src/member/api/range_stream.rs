@@ -22,7 +22,7 @@ use super::rows::renew_while_waiting;
 use crate::logic::mvcc::read::{CLIENT_STEP_BYTES_MAX, Pin, RangeRead, RangeSummary, RowsSize};
 use crate::logic::mvcc::{Revision, Rows};
 use crate::member::net::{
-    SMALL_BYTES_MAX, fit_read_turn, wait_for_read_turn, wait_for_unmeasured_read_turn,
+    SMALL_BYTES_MAX, fit_read_reservation, reserve_for_read, reserve_for_unmeasured_read,
 };
 use crate::telemetry::stages::{self, Stage, Stopwatch};
 
@@ -116,19 +116,19 @@ async fn send(
     // The last step of a chunk may end with a row of any size.
     let bytes_max = CHUNK_BYTES + CLIENT_STEP_BYTES_MAX + context.limits().request_bytes_max;
     loop {
-        // A turn needs timers, which the simulator lacks.
+        // A reservation needs timers, which the simulator lacks.
         if context.has_threads() {
             match small_bytes {
-                Some(bytes) => wait_for_read_turn(bytes, bytes).await,
-                None => wait_for_unmeasured_read_turn(CHUNK_BYTES, bytes_max).await,
+                Some(bytes) => reserve_for_read(bytes, bytes).await,
+                None => reserve_for_unmeasured_read(CHUNK_BYTES, bytes_max).await,
             }
         }
         let mut unsent = Unsent::default();
         let summary;
         (read, summary) = read_chunk(context, (read, &pin), &mut unsent).await?;
-        fit_read_turn(unsent.bytes);
+        fit_read_reservation(unsent.bytes);
 
-        // All rows leave in this turn, because no turn would cover a rest.
+        // All rows leave under this reservation, because no reservation would cover a rest.
         loop {
             let kvs = unsent.take_chunk();
             let is_last = summary.is_some() && unsent.kvs.is_empty();
@@ -142,7 +142,8 @@ async fn send(
             if messages.send(Ok(message)).await.is_err() || is_last {
                 return Ok(());
             }
-            // The message takes the current turn along, so the next turn must not begin before the stream has passed it on.
+            // The message takes the current reservation along, so the next reservation must not begin before the stream has
+            // passed it on.
             drop(messages.reserve().await);
             if unsent.kvs.is_empty() {
                 break;

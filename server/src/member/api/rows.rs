@@ -19,7 +19,7 @@ use crate::logic::mvcc::read::{
     CLIENT_STEP_BYTES_MAX, Pin, RangeRead, RangeSummary, ReadError, RowsSize, View,
 };
 use crate::logic::mvcc::{RangeQuery, Revision, Rows};
-use crate::member::net::{CallMemory, SMALL_BYTES_MAX, try_read_turn, wait_for_read_turn};
+use crate::member::net::{CallMemory, SMALL_BYTES_MAX, reserve_for_read, try_reserve_for_read};
 use crate::telemetry::stages::{self, Stage};
 
 /// The most bytes of rows that a call reads before it replies.
@@ -240,10 +240,11 @@ impl<'a> RowReader<'a> {
         Ok(read)
     }
 
-    /// Returns the place for rows of this size, if they must be late: they are large, or would have to wait for a turn.
+    /// Returns the place for rows of this size, if they must be late: they are large, or would have to wait for memory.
     fn late_for(&self, size: RowsSize) -> Option<&'a LateReads> {
         let bytes = self.early_bytes + size.bytes;
-        self.late.filter(|_| size.bytes > 0 && (bytes > EARLY_BYTES_MAX || !try_read_turn(bytes)))
+        self.late
+            .filter(|_| size.bytes > 0 && (bytes > EARLY_BYTES_MAX || !try_reserve_for_read(bytes)))
     }
 
     async fn read(
@@ -292,7 +293,7 @@ impl<'a> RowReader<'a> {
     }
 }
 
-/// Renews `pin` while the reply of the current call waits for a turn. Does not prolong the life of the pin.
+/// Renews `pin` while the reply of the current call waits for memory. Does not prolong the life of the pin.
 pub(super) fn renew_while_waiting(pin: &Arc<Pin>) {
     let pin = Arc::downgrade(pin);
     CallMemory::current().renew_while_waiting(move || {
@@ -308,13 +309,13 @@ impl LateRead {
         self.pin.renew();
     }
 
-    /// Waits for the turn of the next piece, and returns its rows. Call this while `size` has bytes.
+    /// Reserves memory for the next piece, and returns its rows. Call this while `size` has bytes.
     ///
     /// # Errors
     /// The client has read too slowly, and a compaction has removed the rows.
     pub(crate) async fn next(&mut self, context: &Context) -> Result<Vec<Bytes>, Status> {
         let piece_bytes = self.size.bytes.min(CLIENT_STEP_BYTES_MAX + self.size.row_bytes_max);
-        wait_for_read_turn(piece_bytes, self.reply_bytes).await;
+        reserve_for_read(piece_bytes, self.reply_bytes).await;
         let _stage = stages::during(Stage::Read);
         while let Some(source) = self.source.take() {
             // The code for a compacted revision would tell the client that its write has failed.

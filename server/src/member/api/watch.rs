@@ -2,7 +2,7 @@
 //!
 //! HTTP/2 polls the stream when the client can take more. Only then does the stream take requests, read
 //! history for watchers that lag, and encode events. So a client that does not read costs its cursors in the
-//! hub and one or two buffers. Large events also wait for their turn, in `watch_turns`.
+//! hub and one or two buffers. Large events also wait for memory, in `watch_reservations`.
 //!
 //! While a stream has more events and its client takes them, new writes wait. `net::owed_events` has that rule.
 //!
@@ -31,7 +31,7 @@ use super::caller::Caller;
 use super::context::Context;
 use super::errors::{Refusal, reply_too_large};
 use super::large_revision::{self, Pieces};
-use super::watch_turns::Turns;
+use super::watch_reservations::Reservations;
 use crate::config::ProgressInterval;
 use crate::logic::auth::{Access, AuthStore, Rights};
 use crate::logic::mvcc::{KeyRange, RangeEnd, Rows, RowsError};
@@ -43,9 +43,9 @@ use crate::member::load::Name;
 use crate::member::net::{Debt, Held};
 use crate::member::runtime::handle::Handle;
 
-/// Steps of work after which other streams get their turn.
+/// Steps of work after which other streams may run.
 const STEPS_PER_POLL: usize = 4;
-/// Steps of a scan in one turn at the disk. A scan needs several steps to find the end of a large revision.
+/// Steps of a scan with one permit for the disk. A scan needs several steps to find the end of a large revision.
 const SCAN_STEPS_MAX: usize = 64;
 /// Requests that one poll takes.
 const REQUESTS_PER_POLL: usize = 64;
@@ -84,7 +84,7 @@ pub(crate) struct WatchStream {
     /// Counts the watchers on the client's account.
     watchers: Held,
     /// `None` for a stream of a service, whose events are small and must not wait behind other clients.
-    turns: Option<Turns>,
+    reservations: Option<Reservations>,
     /// A longer response ends the stream.
     pub(super) message_bytes_max: usize,
 }
@@ -131,7 +131,7 @@ impl WatchStream {
             scan: None,
             step: None,
             backlog: Backlog::default(),
-            turns: None,
+            reservations: None,
             message_bytes_max: MESSAGE_BYTES_MAX,
         }
     }
@@ -148,7 +148,7 @@ impl WatchStream {
         stream.requests = Some(requests);
         stream.progress.interval = progress_interval;
         let handle = stream.context.handle().clone();
-        stream.turns = Some(Turns::new(move || hub(&handle).renew_pin(id)));
+        stream.reservations = Some(Reservations::new(move || hub(&handle).renew_pin(id)));
         stream
     }
 
@@ -187,15 +187,15 @@ impl WatchStream {
             {
                 return Poll::Ready(piece);
             }
-            if let Some(turns) = &mut self.turns {
-                turns.end_sending();
+            if let Some(reservations) = &mut self.reservations {
+                reservations.end_sending();
             }
             self.backlog.large = None;
             let mut responses = ready!(self.poll_responses(cx))?;
             let begin = |large| large_revision::begin(&self.context, &self.caller, self.id, large);
             self.backlog.large = responses.take_large().map(begin);
-            if let Some(turns) = &mut self.turns {
-                turns.begin_sending(&responses, self.backlog.large.is_some());
+            if let Some(reservations) = &mut self.reservations {
+                reservations.begin_sending(&responses, self.backlog.large.is_some());
             }
             self.backlog.unsent = responses.into_pieces();
         }
@@ -220,8 +220,8 @@ impl WatchStream {
         cx: &mut TaskContext<'_>,
     ) -> Poll<Result<Responses, Status>> {
         for _ in 0..STEPS_PER_POLL {
-            if let Some(turns) = &mut self.turns {
-                ready!(turns.poll_wait(cx));
+            if let Some(reservations) = &mut self.reservations {
+                ready!(reservations.poll_wait(cx));
             }
             self.poll_requests(cx)?;
             self.poll_progress(cx);
@@ -244,7 +244,7 @@ impl WatchStream {
                     return Poll::Ready(Err(Refusal::LOGIN_ENDED.into()));
                 }
                 Pulled::Idle if responses.is_empty() => {
-                    self.turns.iter_mut().for_each(Turns::give_up);
+                    self.reservations.iter_mut().for_each(Reservations::give_up);
                     return Poll::Pending;
                 }
                 Pulled::Idle | Pulled::More => {}
@@ -254,8 +254,10 @@ impl WatchStream {
                 self.context.load().count_events(&self.caller, &responses.deliveries);
                 return Poll::Ready(Ok(responses));
             }
-            if let Some((turns, bytes)) = self.turns.as_mut().zip(responses.withheld_bytes) {
-                turns.ask(bytes);
+            if let Some((reservations, bytes)) =
+                self.reservations.as_mut().zip(responses.withheld_bytes)
+            {
+                reservations.ask(bytes);
             }
         }
         cx.waker().wake_by_ref();
@@ -264,8 +266,8 @@ impl WatchStream {
 
     /// Pulls the next responses. First cancels the watchers that have lost their permission.
     fn pull(&mut self, responses: &mut Responses, cx: &TaskContext<'_>) -> Pulled {
-        let Self { context, caller, judged_by: last_judged_by, turns, .. } = self;
-        responses.bytes_max = turns.as_ref().and_then(Turns::pull_bytes_max);
+        let Self { context, caller, judged_by: last_judged_by, reservations, .. } = self;
+        responses.bytes_max = reservations.as_ref().and_then(Reservations::pull_bytes_max);
         let compacted = context.handle().view().compact_revision();
         hub(context.handle()).pull_checked(self.id, responses, cx.waker(), |watchers| {
             let Some(judged_by) = last_judged_by else { return };
@@ -307,19 +309,19 @@ impl WatchStream {
     fn poll_scan(&mut self, cx: &mut TaskContext<'_>) -> Poll<Result<Option<Scan>, Status>> {
         if let Some(scan) = self.scan.take() {
             let context = self.context.clone();
-            let account = self.turns.is_some().then(|| self.caller.account.clone());
+            let account = self.reservations.is_some().then(|| self.caller.account.clone());
             // A scan that follows no events may find none either, so only the first one holds back writes.
             let is_owed = std::mem::take(&mut self.backlog.has_more);
             self.step = Some(Box::pin(async move {
                 let handle = context.handle().clone();
                 let may_wait = !handle.view().holds_all_rows();
-                // No account counts the rows of an incomplete scan, so the scan must not queue for another turn.
+                // No account counts the rows of an incomplete scan, so the scan must not queue for another permit.
                 let steps = if may_wait && context.has_threads() { SCAN_STEPS_MAX } else { 1 };
                 // The rows of a scan, and their previous versions, may each end with a row of any size.
                 let bytes_max = 2 * (scan.bytes_max() + context.limits().request_bytes_max);
                 let account = account.filter(|_| steps > 1);
-                let _turn = match &account {
-                    Some(account) => Some(account.scan_turn(bytes_max).await),
+                let _permit = match &account {
+                    Some(account) => Some(account.scan_permit(bytes_max).await),
                     None => None,
                 };
                 let step = move |scan: &mut Scan, rows: &dyn Rows| {

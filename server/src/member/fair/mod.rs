@@ -5,7 +5,7 @@
 //! | shared | cost | in |
 //! |---|---|---|
 //! | a client thread | time | `net::scheduler` |
-//! | memory for large responses | bytes of the next piece or slice | `net::budget` |
+//! | memory for large responses | bytes of the next piece or slice | `net::memory::budget` |
 //! | the proposal queue, and so each batch of the WAL | bytes and keys of the command | `runtime::handle::admission` |
 //! | requests to the owner thread, reads from the disk, password hashes | one each | `runtime::handle`, `api` |
 //!

@@ -349,7 +349,7 @@ impl ReplyBody {
         if call.may_refuse_reply()
             && let Some(Ok(piece)) = &frame
             && let Some(bytes) = piece.data_ref().map(Bytes::len)
-            && call.memory.turn().is_none()
+            && call.memory.reservation().is_none()
             && !call.account.has_room(bytes)
         {
             // The budget would close the connection, and the client would try again.

@@ -1,7 +1,7 @@
 //! The body of a `RangeStream`, with a buffer of its own for each message.
 //!
 //! tonic would keep the buffer of the last message until it encodes the next one. No account counts that buffer, so a
-//! thousand streams that wait for their turn would hold half a gigabyte.
+//! thousand streams that wait for memory would hold half a gigabyte.
 
 use std::convert::Infallible;
 

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A frozen client never confirms or reads. So the wait also ends once no connection has had any traffic for a while.
-//! The traffic of all connections counts together, because a large read may wait for its turn behind another client.
+//! The traffic of all connections counts together, because a large read may wait for memory behind another client.
 
 use std::convert::Infallible;
 use std::time::Duration;

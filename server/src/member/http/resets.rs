@@ -26,7 +26,7 @@ thread_local! {
     static IS_DRY: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs each stream of one connection in a task of its own, in the turns of the connection's share.
+/// Runs each stream of one connection in a task of its own, on the connection's share of the thread.
 #[derive(Clone)]
 pub(super) struct Streams {
     pub(super) share: Share,

@@ -34,10 +34,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use super::bandwidth_pings::{BANDWIDTH_PONG, BandwidthPings};
-use super::client_memory::{Account, Held};
 use super::frames::{CONTROL_BYTES_MAX, Control, Frames, PROBE_PING};
 use super::outbox::Outbox;
 use super::window::{Outgoing, Window};
+use super::{Account, Held};
 
 /// The most bytes that [`Sender::poll_half_close`] reads. During an upload, hyper gets the whole body in such pieces.
 const READ_AHEAD_BYTES: usize = 16 << 10;

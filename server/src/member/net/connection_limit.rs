@@ -29,7 +29,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 
-use super::client_memory::Account;
+use super::Account;
 use super::threads::{Assignment, ClientThreads};
 use crate::platform;
 

@@ -13,7 +13,7 @@
 //!
 //! A connection usually empties its socket before any of its calls runs, so the usual write does not wait. Otherwise the
 //! wait is short and cannot deadlock, because it never depends on the client: it ends once the connection finds its
-//! socket empty or stops reading, and at the latest after [`CATCH_UP_BYTES_MAX`]. A waiting write holds its turn on the
+//! socket empty or stops reading, and at the latest after [`CATCH_UP_BYTES_MAX`]. A waiting write holds its permit on the
 //! connection, so the bound on a connection's proposals covers it. It has no turn yet in the window that all
 //! connections share.
 //!

@@ -1,7 +1,7 @@
 //! Shares the time of a client thread between its connections.
 //!
-//! tokio runs tasks in the order in which they wake. A connection with 500 calls would get 500 turns for each turn of a
-//! quiet connection, and each of its turns may be long. So all tasks of a connection draw on one [`Share`]:
+//! tokio runs tasks in the order in which they wake. A connection with 500 calls would get 500 polls for each poll of a
+//! quiet connection, and each of its polls may be long. So all tasks of a connection draw on one [`Share`]:
 //!
 //! 1. Each poll of a task costs the CPU time that it took.
 //! 2. A connection without credit lets its tasks wait, in the order in which they woke.
@@ -124,7 +124,7 @@ struct State {
     ticket: Option<Ticket>,
     /// The waiting tasks with their numbers.
     waiting: VecDeque<(u64, Waker)>,
-    /// The task that was woken for its turn, and has not run yet.
+    /// The task that was woken because it may run, and has not run yet.
     released: Option<u64>,
     last_number: u64,
 }
@@ -183,7 +183,7 @@ impl Share {
         Self(Arc::new(Shared { account: account.clone(), is_reserve, scheduler, state }))
     }
 
-    /// Runs the task of the connection itself in the turns of this share.
+    /// Runs the task of the connection itself, and charges its polls to this share.
     pub(crate) fn run_connection<F: Future + Unpin>(
         self,
         work: F,
@@ -191,7 +191,7 @@ impl Share {
         Self::run_task(Task { share: self, number: None, is_connection: true }, work)
     }
 
-    /// Runs one call in the turns of this share.
+    /// Runs one call, and charges its polls to this share.
     pub(crate) fn run<F: Future + Unpin>(self, work: F) -> impl Future<Output = F::Output> {
         Self::run_task(Task { share: self, number: None, is_connection: false }, work)
     }
@@ -199,7 +199,7 @@ impl Share {
     /// `work` is pinned by the caller. An `async fn` that pins its argument would hold the memory of each stream twice.
     fn run_task<F: Future + Unpin>(mut task: Task, mut work: F) -> impl Future<Output = F::Output> {
         poll_fn(move |cx| {
-            ready!(task.poll_turn(cx));
+            ready!(task.poll_runnable(cx));
             WANTS_RESERVE.set(false);
             let began = Instant::now();
             let polled = work.poll_unpin(cx);
@@ -273,7 +273,7 @@ impl Drop for Shared {
 }
 
 impl Task {
-    fn poll_turn(&mut self, cx: &Context<'_>) -> Poll<()> {
+    fn poll_runnable(&mut self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.share.0.state.lock();
         match self.number {
             None if state.waiting.is_empty() && self.share.may_run(&state) => Poll::Ready(()),
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dropped_task_passes_its_turn_on() {
+    async fn dropped_task_lets_the_next_one_run() {
         let mut tasks = Tasks::default();
         let share = connect("a");
         share.charge(POLL_COST_MAX);

@@ -30,7 +30,7 @@ pub(super) struct Replies {
     json: Vec<u8>,
     /// Whether each piece must be a whole reply.
     is_whole: bool,
-    /// Keeps the JSON on the account, and in the turn of its call, until it is sent.
+    /// Keeps the JSON on the account, and in the reservation of its call, until it is sent.
     outflow: Outflow,
     account: Account,
     /// Counts `json`.
@@ -70,7 +70,7 @@ impl Replies {
             let step_bytes = step_end.saturating_sub(self.json.len());
             let written = self.writer.write(&mut self.json, step_bytes);
             self.memory.replace(usize::MAX, 0);
-            // The next piece of the reply may have to wait for its turn. No JSON should wait with it.
+            // The next piece of the reply may have to wait for its reservation. No JSON should wait with it.
             let is_worth_sending = written == Written::Step || self.json.len() >= PIECE_BYTES_MIN;
             if written == Written::Reply || (is_worth_sending && !self.is_whole) {
                 return Poll::Ready(Some(Ok(std::mem::take(&mut self.json).into())));

@@ -12,8 +12,8 @@
 //!
 //! | request | waits in | for | at most |
 //! |---|---|---|---|
-//! | any | `net::scheduler` | its connection's share of a client thread | a turn of each other connection |
-//! | any | its client, or its socket (`net::backpressure`) | the earlier writes of its connection, or its client to read | until some of those writes end |
+//! | any | `net::scheduler` | its connection's share of a client thread | a refill of each other connection |
+//! | any | its client, or its socket (`net::memory::backpressure`) | the earlier writes of its connection, or its client to read | until some of those writes end |
 //! | a write under a quota | `api::quotas` | the quota's rate, or the outcome of writes near its limit | its deadline |
 //! | a write near the memory limit | `index_memory`, without any turn | the writes in flight, or a compaction | 30 s |
 //! | a write | `net::owed_events` | watch events that their clients can take now | 500 ms. A lone small write never waits |
@@ -22,7 +22,7 @@
 //! | a write that does not fit the quota | `space`, without any turn | an early compaction | its deadline |
 //! | a write | Raft | a leader, and a quorum | the request timeout. A flood adds at most a second |
 //! | a linearizable read | this module, and Raft | one of [`READS_MAX`] permits, and a round of heartbeats | the request timeout |
-//! | a piece of a large reply | `net::turn` | memory | until earlier pieces are sent, or their stopped clients are closed |
+//! | a piece of a large reply | `net::memory::reservation` | memory | until earlier pieces are sent, or their stopped clients are closed |
 //!
 //! A write whose client leaves is never applied, unless it has already reached a log or a peer connection. Without a deadline,
 //! a write waits for its turn for as long as the member applies entries.

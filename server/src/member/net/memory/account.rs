@@ -1,13 +1,7 @@
 //! The account of each connection, on which its memory counts for the budget of its listener.
 //!
-//! `budget` states the rule: responses wait for their turn, and only stopped clients and callers that do not fit are
-//! closed. So a client that reads nothing neither ends the member nor keeps its memory from other clients.
-//!
-//! `backpressure` limits the writes that a connection has in progress. So the requests of a client that only writes wait
-//! in the client.
-//!
-//! `intake` counts the bytes that hyper holds. `call_memory` counts a request, and the rows of a tiny reply. A `turn` counts
-//! the pieces of any other reply, and `socket_memory` what waits in the kernel. All of these are estimates.
+//! Each part of the member that keeps memory for a connection has a [`Held`], which returns that memory to the budget
+//! when it is dropped. The account also has the connection's queues for permits and reservations.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -23,13 +17,13 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::backpressure::{Backpressure, WriteTurn};
+use super::backpressure::{Backpressure, WritePermit};
 use super::budget::{Activity, Amount, BACKLOG_BYTES, Budget, Flags, Pool, Pressure};
-use super::call_memory::CallMemory;
-use super::owed_events::{Debtor, OwedEvents};
-use super::socket_memory::Backlog;
-use super::turn::{Turn, WaitingResponses};
+use super::call::CallMemory;
+use super::reservation::{MemoryReservation, WaitingResponses};
+use super::socket::Backlog;
 use crate::member::fair::{Client, FairSemaphore, Permit, user_id};
+use crate::member::net::owed_events::{Debtor, OwedEvents};
 use crate::process_memory;
 
 /// The memory of a call with short messages, in bytes.
@@ -80,7 +74,7 @@ struct Owner {
     id: u64,
     address: String,
     flags: Arc<Flags>,
-    turns: Turns,
+    queues: WaitQueues,
     debtor: Debtor,
     connection: u64,
     /// The user that the connection has last proved to be.
@@ -93,8 +87,8 @@ struct Owner {
     stop: CancellationToken,
 }
 
-/// Gives turns to the requests of one connection, in the order of their arrival.
-struct Turns {
+/// The queues in which the requests of one connection wait, in the order of their arrival.
+struct WaitQueues {
     backpressure: Backpressure,
     /// The writes that wait for room in the store. They have the same limit as the proposals.
     without_room: Semaphore,
@@ -214,7 +208,7 @@ impl ClientMemory {
             id,
             address: address.to_owned(),
             flags,
-            turns: Turns::within(self.assured_bytes()),
+            queues: WaitQueues::within(self.assured_bytes()),
             debtor: Debtor::default(),
             connection: NEXT_CONNECTION.fetch_add(1, Relaxed),
             user: AtomicU64::default(),
@@ -239,13 +233,13 @@ impl Drop for OpenAccount {
     }
 }
 
-impl Default for Turns {
+impl Default for WaitQueues {
     fn default() -> Self {
         Self::within(usize::MAX)
     }
 }
 
-impl Turns {
+impl WaitQueues {
     fn within(budget_bytes: usize) -> Self {
         let backpressure = Backpressure::within(budget_bytes);
         Self {
@@ -300,36 +294,36 @@ impl Account {
         &self.owner.memory.0.pressure
     }
 
-    /// Returns the largest response that needs no turn now.
+    /// Returns the largest response that needs no reservation now.
     pub(crate) fn tiny_bytes(&self) -> usize {
         self.pressure().tiny_bytes()
     }
 
-    /// Returns whether a response must learn its size and get its turn before it is encoded. If not, it may take the turn
-    /// afterwards, and need not care whether it is small.
+    /// Returns whether a response must learn its size and get its reservation before it is encoded. If not, it may take the
+    /// reservation afterwards, and need not care whether it is small.
     pub(crate) fn must_ask_before_encoding(&self) -> bool {
         self.pressure().is_tight(Pool::Read) || self.pressure().is_send_full()
     }
 
     pub(super) fn waiting_responses(&self) -> &WaitingResponses {
-        &self.owner.turns.responses
+        &self.owner.queues.responses
     }
 
     /// Waits until a watch may read up to `bytes` of history from the disk.
     ///
-    /// Such a turn ends with the read and never waits for a client, so it has a queue of its own. Otherwise the few events
+    /// Such a permit ends with the read and never waits for a client, so it has a queue of its own. Otherwise the few events
     /// that a new watcher has missed would wait behind the lists of slow clients.
-    pub(crate) async fn scan_turn(&self, bytes: usize) -> Permit {
+    pub(crate) async fn scan_permit(&self, bytes: usize) -> Permit {
         self.owner.memory.0.scans.acquire(self.client(), bytes).await
     }
 
     /// Notes that a task of the connection begins to wait for its share of the thread.
-    pub(super) fn begin_thread_wait(&self) {
+    pub(in crate::member::net) fn begin_thread_wait(&self) {
         self.owner.flags.waits_for_thread.store(true, Relaxed);
     }
 
     /// Notes that one such wait has ended.
-    pub(super) fn end_thread_wait(&self, others_wait: bool) {
+    pub(in crate::member::net) fn end_thread_wait(&self, others_wait: bool) {
         self.owner.flags.has_had_thread.store(true, Relaxed);
         self.owner.flags.waits_for_thread.store(others_wait, Relaxed);
     }
@@ -428,12 +422,12 @@ impl Account {
         self.held().requests > 0
     }
 
-    pub(super) fn backpressure(&self) -> &Backpressure {
-        &self.owner.turns.backpressure
+    pub(in crate::member::net) fn backpressure(&self) -> &Backpressure {
+        &self.owner.queues.backpressure
     }
 
     /// Notes whether the member leaves the connection unread, because its writes wait.
-    pub(super) fn note_paused(&self, is_paused: bool) {
+    pub(in crate::member::net) fn note_paused(&self, is_paused: bool) {
         self.owner.flags.is_paused.store(is_paused, Relaxed);
     }
 
@@ -443,7 +437,7 @@ impl Account {
     }
 
     /// Returns whether the connections should take no more memory than they must.
-    pub(super) fn is_budget_short(&self) -> bool {
+    pub(in crate::member::net) fn is_budget_short(&self) -> bool {
         self.with_budget(|budget, _| budget.is_half_taken())
     }
 
@@ -456,12 +450,12 @@ impl Account {
         self.owner.debtor.owe(events);
     }
 
-    /// Waits for the turn of a proposal. The proposal takes up a part of the connection's window until the turn is dropped.
-    pub(crate) fn turn(&self, bytes: usize) -> impl Future<Output = WriteTurn<'_>> {
-        self.backpressure().turn(bytes)
+    /// Waits for the permit of a proposal. The proposal takes up a part of the connection's window until the permit is dropped.
+    pub(crate) fn write_permit(&self, bytes: usize) -> impl Future<Output = WritePermit<'_>> {
+        self.backpressure().write_permit(bytes)
     }
 
-    /// Returns the bytes of the proposals that have their [`Account::turn`], or the limit if others wait for it.
+    /// Returns the bytes of the proposals that have their [`Account::write_permit`], or the limit if others wait for it.
     pub(crate) fn proposal_bytes(&self) -> usize {
         self.backpressure().proposal_bytes()
     }
@@ -469,12 +463,12 @@ impl Account {
     /// Counts a write that waits for room in the store, until the permit is dropped. Returns `None` beyond the limit.
     pub(crate) fn try_wait_for_room(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
         let permits = bytes.min(self.backpressure().limits.proposal_bytes) as u32;
-        self.owner.turns.without_room.try_acquire_many(permits).ok()
+        self.owner.queues.without_room.try_acquire_many(permits).ok()
     }
 
-    /// Waits for the turn of a login. So one connection cannot fill the queue for passwords.
-    pub(crate) async fn login_turn(&self) -> SemaphorePermit<'_> {
-        self.owner.turns.logins.acquire().await.expect("the semaphore is never closed")
+    /// Waits for the permit of a login. So one connection cannot fill the queue for passwords.
+    pub(crate) async fn login_permit(&self) -> SemaphorePermit<'_> {
+        self.owner.queues.logins.acquire().await.expect("the semaphore is never closed")
     }
 
     fn hold(&self, amount: Amount) -> Held {
@@ -504,9 +498,14 @@ impl Account {
         keep_with(piece, held)
     }
 
-    /// Returns a slice of a reply for hyper, which keeps its turn until it is sent.
-    pub(super) fn hold_slice(&self, slice: Bytes, is_unary: bool, turn: Turn) -> Bytes {
-        keep_with(slice, (self.hold_ready(0, is_unary), turn))
+    /// Returns a slice of a reply for hyper, which keeps its reservation until it is sent.
+    pub(super) fn hold_slice(
+        &self,
+        slice: Bytes,
+        is_unary: bool,
+        reservation: MemoryReservation,
+    ) -> Bytes {
+        keep_with(slice, (self.hold_ready(0, is_unary), reservation))
     }
 
     fn hold_ready(&self, bytes: usize, is_unary: bool) -> Held {
@@ -548,7 +547,7 @@ impl Held {
         self.set(Amount { calls: 1, ..self.amount });
     }
 
-    pub(super) fn account(&self) -> &Account {
+    pub(in crate::member::net) fn account(&self) -> &Account {
         &self.account
     }
 
@@ -570,7 +569,7 @@ impl Drop for Held {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::member::net::budget::TABLE_BYTES;
+    use crate::member::net::memory::budget::TABLE_BYTES;
 
     #[test]
     fn largest_connection_is_closed_beyond_budget() {
@@ -589,16 +588,16 @@ mod tests {
     }
 
     #[test]
-    fn value_that_turns_share_counts_once() {
+    fn value_that_reservations_share_counts_once() {
         let memory = ClientMemory::new(64 << 20);
         let clients = [(); 100].map(|()| memory.open("a"));
         let are_tight_with = |value: &dyn Fn() -> Bytes| {
-            let turns = clients.iter().map(|(open, _)| {
-                let mut turn = Turn::for_encoded(&open.account(), 1 << 20);
-                turn.fit(100, vec![value()]);
-                turn
+            let reservations = clients.iter().map(|(open, _)| {
+                let mut reservation = MemoryReservation::for_encoded(&open.account(), 1 << 20);
+                reservation.fit(100, vec![value()]);
+                reservation
             });
-            let _turns: Vec<Turn> = turns.collect();
+            let _reservations: Vec<MemoryReservation> = reservations.collect();
             clients[0].0.account().must_ask_before_encoding()
         };
         assert!(are_tight_with(&|| vec![1; 1 << 20].into()));

@@ -23,8 +23,8 @@ use std::task::Context;
 use futures_util::task::AtomicWaker;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::client_memory::{CALL_BYTES, CALLS_MAX};
-use super::window::CONNECTION_WINDOW_BYTES;
+use super::account::{CALL_BYTES, CALLS_MAX};
+use crate::member::net::window::CONNECTION_WINDOW_BYTES;
 
 /// The most bytes of proposals that one connection may have in the log's queue, and the least in a small budget.
 const PROPOSAL_BYTES_MAX: usize = 8 << 20;
@@ -35,11 +35,11 @@ const CALL_BYTES_MAX: usize = CALLS_MAX * CALL_BYTES / 5 * 4;
 const CALL_BYTES_MIN: usize = 2 << 20;
 
 /// The work of one connection.
-pub(super) struct Backpressure {
-    pub(super) limits: Limits,
-    /// Gives turns to the writes, in the order of their arrival.
-    turns: Semaphore,
-    /// The complete writes, with or without their turn.
+pub(in crate::member::net) struct Backpressure {
+    pub(in crate::member::net) limits: Limits,
+    /// Has one permit for each byte of [`Limits::proposal_bytes`], and serves the writes in the order of their arrival.
+    proposals: Semaphore,
+    /// The complete writes, with or without their permit.
     write_bytes: AtomicUsize,
     /// The requests that stay in memory while their replies wait for the client.
     answered_bytes: AtomicUsize,
@@ -53,20 +53,20 @@ pub(super) struct Backpressure {
 
 /// The limits of one connection, which let several connections fit into a budget.
 #[derive(Clone, Copy)]
-pub(super) struct Limits {
-    /// The writes that have their turn.
+pub(in crate::member::net) struct Limits {
+    /// The writes that have their permit.
     pub(super) proposal_bytes: usize,
     /// The complete writes, and the bytes that the client may still send.
-    pub(super) window_bytes: usize,
+    pub(in crate::member::net) window_bytes: usize,
     /// The open calls and unsent replies, while the budget is short.
     call_bytes: usize,
 }
 
 /// Counts a complete write for its connection, until this is dropped.
-pub(crate) struct WriteTurn<'a> {
+pub(crate) struct WritePermit<'a> {
     backpressure: &'a Backpressure,
     bytes: usize,
-    /// `None` while the write waits for its turn.
+    /// `None` while the write waits for its permit.
     permit: Option<SemaphorePermit<'a>>,
 }
 
@@ -88,7 +88,7 @@ impl Backpressure {
         };
         Self {
             limits,
-            turns: Semaphore::new(proposal_bytes),
+            proposals: Semaphore::new(proposal_bytes),
             write_bytes: AtomicUsize::new(0),
             answered_bytes: AtomicUsize::new(0),
             compresses: AtomicBool::new(false),
@@ -97,28 +97,28 @@ impl Backpressure {
         }
     }
 
-    /// Waits for the turn of a complete write.
-    pub(super) async fn turn(&self, bytes: usize) -> WriteTurn<'_> {
+    /// Waits until a complete write may become a proposal.
+    pub(super) async fn write_permit(&self, bytes: usize) -> WritePermit<'_> {
         self.write_bytes.fetch_add(bytes, SeqCst);
-        let mut turn = WriteTurn { backpressure: self, bytes, permit: None };
+        let mut write = WritePermit { backpressure: self, bytes, permit: None };
         let permits = bytes.min(self.limits.proposal_bytes) as u32;
-        let permit = match self.turns.try_acquire_many(permits) {
+        let permit = match self.proposals.try_acquire_many(permits) {
             Ok(permit) => permit,
             Err(_) => {
-                self.turns.acquire_many(permits).await.expect("the semaphore is never closed")
+                self.proposals.acquire_many(permits).await.expect("the semaphore is never closed")
             }
         };
-        turn.permit = Some(permit);
-        turn
+        write.permit = Some(permit);
+        write
     }
 
-    /// Returns the bytes of the writes that have their turn, or the limit if others wait for it.
+    /// Returns the bytes of the writes that have their permit, or the limit if others wait for it.
     pub(super) fn proposal_bytes(&self) -> usize {
         self.write_bytes.load(Relaxed).min(self.limits.proposal_bytes)
     }
 
-    /// Returns whether a new write would wait for its turn.
-    pub(super) fn writes_wait(&self) -> bool {
+    /// Returns whether a new write would wait for its permit.
+    pub(in crate::member::net) fn writes_wait(&self) -> bool {
         self.write_bytes.load(SeqCst) >= self.limits.proposal_bytes
     }
 
@@ -128,7 +128,7 @@ impl Backpressure {
     }
 
     /// As [`Backpressure::request_bytes`], and wakes the task once one of those requests has ended.
-    pub(super) fn poll_request_bytes(&self, cx: &Context<'_>) -> usize {
+    pub(in crate::member::net) fn poll_request_bytes(&self, cx: &Context<'_>) -> usize {
         self.connection.register(cx.waker());
         self.request_bytes()
     }
@@ -148,7 +148,7 @@ impl Backpressure {
     }
 
     /// Returns whether decompression has made the requests larger than the window was meant to allow.
-    pub(super) fn is_inflated(&self) -> bool {
+    pub(in crate::member::net) fn is_inflated(&self) -> bool {
         self.compresses.load(Relaxed) && self.request_bytes() > self.limits.window_bytes
     }
 
@@ -163,7 +163,7 @@ impl Backpressure {
 
     /// Returns whether the open calls and unsent replies exceed their limit. The connection has at least
     /// `unanswered_streams`, even if their calls have ended.
-    pub(super) fn has_too_many_calls(
+    pub(in crate::member::net) fn has_too_many_calls(
         &self,
         unanswered_streams: usize,
         is_budget_short: impl Fn() -> bool,
@@ -173,7 +173,7 @@ impl Backpressure {
     }
 }
 
-impl Drop for WriteTurn<'_> {
+impl Drop for WritePermit<'_> {
     fn drop(&mut self) {
         self.backpressure.write_bytes.fetch_sub(self.bytes, SeqCst);
         drop(self.permit.take());
@@ -191,9 +191,9 @@ mod tests {
     async fn write_counts_until_it_ends_or_is_given_up() {
         let backpressure = Backpressure::default();
         let mut cx = Context::from_waker(Waker::noop());
-        let first = backpressure.turn(PROPOSAL_BYTES_MAX).await;
-        let mut second = Box::pin(backpressure.turn(2 * PROPOSAL_BYTES_MAX));
-        let mut given_up = Box::pin(backpressure.turn(1));
+        let first = backpressure.write_permit(PROPOSAL_BYTES_MAX).await;
+        let mut second = Box::pin(backpressure.write_permit(2 * PROPOSAL_BYTES_MAX));
+        let mut given_up = Box::pin(backpressure.write_permit(1));
         assert!(second.as_mut().poll(&mut cx).is_pending());
         assert!(given_up.as_mut().poll(&mut cx).is_pending());
         assert_eq!(backpressure.poll_request_bytes(&cx), 3 * PROPOSAL_BYTES_MAX + 1);

@@ -1,8 +1,8 @@
 //! Passes the pieces of one response to hyper, no faster than the budget has room for them in the socket.
 //!
 //! ```text
-//! piece --+-- tiny ----------------------------------------------------------------+--> hyper --> socket
-//!         `-- other --> wait for the own socket --> turn to send --> one slice ----'
+//! piece --+-- tiny ---------------------------------------------------------------+--> hyper --> socket
+//!         `-- other --> wait for the own socket --> reservation --> one slice ----'
 //! ```
 //!
 //! While the send pool is not tight, nothing waits here. Otherwise hyper and the kernel would buffer about 450 KiB for each slow
@@ -16,9 +16,9 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
+use super::account::keep_with;
 use super::budget::{BACKLOG_BYTES, Pool};
-use super::client_memory::keep_with;
-use super::turn::Turn;
+use super::reservation::MemoryReservation;
 use super::{Account, CallMemory};
 
 /// The way in which a response produces its pieces.
@@ -47,12 +47,12 @@ pub(crate) struct Outflow {
     may_split: bool,
     /// The part of the current piece that hyper has not got.
     rest: Bytes,
-    /// The pool in which the slices of that piece take their turns. `None` for a tiny piece.
+    /// The pool in which the slices of that piece take their reservations. `None` for a tiny piece.
     pool: Option<Pool>,
     /// The next piece must wait for the socket, if the send pool is tight.
     has_sent: bool,
-    /// A wait for the socket, and then for the turn of the next slice, if there is one.
-    wait: Option<BoxFuture<'static, Option<Turn>>>,
+    /// A wait for the socket, and then for the reservation of the next slice, if there is one.
+    wait: Option<BoxFuture<'static, Option<MemoryReservation>>>,
 }
 
 impl Outflow {
@@ -88,20 +88,21 @@ impl Outflow {
     /// Takes the next piece. Call this only after [`Outflow::poll_slice`] has returned `None`.
     pub(crate) fn push(&mut self, mut piece: Bytes) {
         assert!(self.rest.is_empty(), "a piece follows the last slice of the one before");
-        let turn = self.memory.turn();
+        let reservation = self.memory.reservation();
         let is_oversized = self.flow != Flow::Replies && piece.len() > self.account.tiny_bytes();
-        let read_pool = turn.as_ref().map(|turn| turn.pool);
+        let read_pool = reservation.as_ref().map(|reservation| reservation.pool);
         let response_bytes = if self.flow == Flow::Download { usize::MAX } else { piece.len() };
         let pool_by_size = is_oversized.then(|| Pool::to_read(response_bytes));
         self.pool = read_pool.or(pool_by_size).map(Pool::sending);
-        // A piece that must not be split may have been collected in many turns, so its last turn does not cover it.
-        let is_covered = turn.is_some() && self.may_split;
+        // A piece that must not be split may have been collected under many reservations, so its last reservation does not
+        // cover it.
+        let is_covered = reservation.is_some() && self.may_split;
         if self.pool.is_some() && !is_covered {
             let held = self.account.hold_bytes(piece.len());
             piece = keep_with(piece, held);
         }
-        self.rest = match turn {
-            Some(turn) => keep_with(piece, turn),
+        self.rest = match reservation {
+            Some(reservation) => keep_with(piece, reservation),
             None => piece,
         };
     }
@@ -110,9 +111,11 @@ impl Outflow {
     pub(crate) fn poll_slice(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         loop {
             if let Some(wait) = &mut self.wait {
-                let turn = ready!(wait.as_mut().poll(cx));
+                let reservation = ready!(wait.as_mut().poll(cx));
                 self.wait = None;
-                return Poll::Ready(turn.map(|turn| self.slice(BACKLOG_BYTES, turn)));
+                return Poll::Ready(
+                    reservation.map(|reservation| self.slice(BACKLOG_BYTES, reservation)),
+                );
             }
             let is_tight = self.account.pressure().is_tight(Pool::Send);
             if self.rest.is_empty() {
@@ -139,11 +142,11 @@ impl Outflow {
 
     fn try_slice(&mut self, pool: Pool) -> Option<Bytes> {
         let bytes = self.rest.len().min(self.account.pressure().slice_bytes());
-        let turn = Turn::try_take(&self.account, pool, bytes)?;
-        Some(self.slice(bytes, turn))
+        let reservation = MemoryReservation::try_take(&self.account, pool, bytes)?;
+        Some(self.slice(bytes, reservation))
     }
 
-    fn wait_for_slice(&self, pool: Pool) -> BoxFuture<'static, Option<Turn>> {
+    fn wait_for_slice(&self, pool: Pool) -> BoxFuture<'static, Option<MemoryReservation>> {
         /// The most that the socket and the write buffers take of one piece.
         const BUFFERED_BYTES_MAX: usize = 512 << 10;
         let bytes_max = if self.may_split { BACKLOG_BYTES } else { BUFFERED_BYTES_MAX };
@@ -151,17 +154,17 @@ impl Outflow {
         let memory = self.memory.clone();
         Box::pin(async move {
             wait_for_socket(memory.account()).await;
-            Some(Turn::wait(&memory, pool, bytes).await)
+            Some(MemoryReservation::wait(&memory, pool, bytes).await)
         })
     }
 
-    fn slice(&mut self, bytes_max: usize, turn: Turn) -> Bytes {
+    fn slice(&mut self, bytes_max: usize, reservation: MemoryReservation) -> Bytes {
         let slice = match self.may_split && self.rest.len() > bytes_max {
             true => self.rest.split_to(bytes_max),
             false => std::mem::take(&mut self.rest),
         };
         self.has_sent = true;
-        self.account.hold_slice(slice, self.is_unary(), turn)
+        self.account.hold_slice(slice, self.is_unary(), reservation)
     }
 }
 

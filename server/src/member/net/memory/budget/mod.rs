@@ -8,10 +8,10 @@
 //!
 //! - Connections, watchers and requests have arrived before the member can count them. They cannot wait, so if they
 //!   exceed the budget, `closing` chooses a connection to close.
-//! - Responses are the member's own work, so they can wait. A response takes a *turn*, which reserves its
-//!   memory beforehand. `pools` divides the room that the first kind leaves, and `turns` shares each pool.
+//! - Responses are the member's own work, so they can wait. A response takes a reservation for its
+//!   memory beforehand. `pools` divides the room that the first kind leaves, and `reservations` shares each pool.
 //!
-//! A client that does not read would keep its turns for ever. `pace` tells such a *stopped* client from a slow one, and
+//! A client that does not read would keep its reservations for ever. `pace` tells such a *stopped* client from a slow one, and
 //! `closing` closes it once other clients wait for its memory. `express` lets ordinary clients pass a flood of them.
 //!
 //! An *elastic* budget has a quarter of the process' memory for sure. Beyond that, it takes the memory that is really free,
@@ -20,14 +20,14 @@
 //! # Sizes
 //!
 //! A response of up to 64 KiB is *small*, and never waits for a large one of another connection. It is also *tiny*, and
-//! needs no turn, if each open RPC could have such a response at once. That always holds up to 2 KiB.
+//! needs no reservation, if each open RPC could have such a response at once. That always holds up to 2 KiB.
 //!
-//! A list takes a turn for each piece of about 256 KiB, so a list of any size works. A value that
+//! A list takes a reservation for each piece of about 256 KiB, so a list of any size works. A value that
 //! many gRPC watchers receive counts once, whereas the JSON gateway encodes a copy for each
 //! watcher.
 //!
 //! The budget does not count the buffers of the connections between members, which never wait for a
-//! turn either.
+//! reservation either.
 
 mod closing;
 mod express;
@@ -35,9 +35,9 @@ mod express;
 mod model;
 mod pace;
 mod pools;
+mod reservations;
 #[cfg(test)]
 mod tests;
-mod turns;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -50,8 +50,8 @@ use closing::Evicted;
 use pace::Pace;
 pub(crate) use pools::SMALL_BYTES_MAX;
 pub(super) use pools::{BACKLOG_BYTES, Pool, Pressure};
-pub(super) use turns::{Admission, SharedValue};
-use turns::{ConnectionTurns, Pools};
+pub(super) use reservations::{Admission, SharedValue};
+use reservations::{ConnectionReservations, Pools};
 
 /// h2 keeps its tables at their largest size. This is their size for one request, or for one piece of a reply.
 pub(super) const TABLE_BYTES: usize = 512;
@@ -71,7 +71,7 @@ pub(super) struct Budget {
     requests: usize,
     pools: Pools,
     pressure: Arc<Pressure>,
-    /// Counts events, to order connections by their last use. It also gives connections and turns their numbers.
+    /// Counts events, to order connections by their last use. It also gives connections and reservations their numbers.
     clock: u64,
     /// The time of the last [`Budget::tick`].
     now_ms: u64,
@@ -110,12 +110,12 @@ pub(super) struct Flags {
     pub(super) has_had_thread: AtomicBool,
 }
 
-/// Memory on one account, except for turns.
+/// Memory on one account, except for reservations.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Amount {
-    /// Memory that cannot wait for a turn: connections, requests, watchers and tiny responses.
+    /// Memory that cannot wait for a reservation: connections, requests, watchers and tiny responses.
     pub(super) bytes: usize,
-    /// Responses in the socket and in the write buffers before it. They count for a send pool if they have had a turn.
+    /// Responses in the socket and in the write buffers before it. They count for a send pool if they have had a reservation.
     pub(super) socket_bytes: usize,
     /// Open requests, and pieces of replies that wait for the client.
     pub(super) requests: usize,
@@ -127,7 +127,7 @@ pub(super) struct Amount {
 
 struct Connection {
     held: Amount,
-    turns: ConnectionTurns,
+    reservations: ConnectionReservations,
     pace: Pace,
     /// The bytes after the last change outside a burst.
     calm_bytes: usize,
@@ -143,14 +143,14 @@ pub(super) enum Activity {
     Quiet,
     /// Responses are ready for some clients, whose speed must be measured.
     Sending,
-    /// Responses wait for a turn, or the budget depends on the free memory.
+    /// Responses wait for a reservation, or the budget depends on the free memory.
     Scarce,
 }
 
 impl Connection {
-    /// Returns the memory that no turn covers. The client has caused it, and may be closed for it.
+    /// Returns the memory that no reservation covers. The client has caused it, and may be closed for it.
     fn own_bytes(&self) -> usize {
-        self.held.bytes + self.held.socket_bytes - self.turns.socket_bytes
+        self.held.bytes + self.held.socket_bytes - self.reservations.socket_bytes
     }
 
     /// Returns the bytes of responses that have left the member.
@@ -158,7 +158,7 @@ impl Connection {
         self.flags.taken_bytes.load(Relaxed)
     }
 
-    /// Returns whether only the client delays a response. A wait for a turn, the disk or a leader does not count.
+    /// Returns whether only the client delays a response. A wait for a reservation, the disk or a leader does not count.
     fn has_ready_bytes(&self) -> bool {
         let waits_for_window = self.held.pieces > 0 && !self.is_paused();
         waits_for_window || self.flags.has_backlog.load(Relaxed)
@@ -193,7 +193,7 @@ impl Budget {
         Self { elastic, ..Self::new(limit_bytes / 4) }
     }
 
-    /// Returns the budget of a metrics listener, where no response waits for a turn, because strangers could then delay
+    /// Returns the budget of a metrics listener, where no response waits for a reservation, because strangers could then delay
     /// each scrape. Instead, a request of up to `usual_bytes` displaces older ones, even if those are smaller.
     pub(super) fn for_probes(bytes_max: usize, usual_bytes: usize) -> Self {
         Self { usual_bytes: Some(usual_bytes), ..Self::new(bytes_max) }
@@ -252,7 +252,7 @@ impl Budget {
 
     fn fit_free_memory(&mut self) {
         let assured_bytes = self.assured_bytes();
-        // Turns are left out, because they reserve memory that may still be free, and would then count twice.
+        // Reservations are left out, because their memory may still be free, and would then count twice.
         let filled_bytes = self.bytes + self.pools.socket_bytes.iter().sum::<usize>();
         let Some(elastic) = &mut self.elastic else { return };
         elastic.unmeasured_bytes = 0;
@@ -320,7 +320,7 @@ impl Budget {
         self.clock += 1;
         let connection = Connection {
             held: Amount::default(),
-            turns: ConnectionTurns::default(),
+            reservations: ConnectionReservations::default(),
             pace: Pace::default(),
             calm_bytes: 0,
             requests_peak: 0,
@@ -381,14 +381,14 @@ impl Budget {
     /// Restores the invariants after a change: all connections fit, and no response waits that would fit.
     fn rebalance(&mut self) {
         self.evict_excess();
-        self.grant_turns();
+        self.grant_reservations();
     }
 
     fn remove(&mut self, id: u64) -> Option<Connection> {
         let removed = self.connections.remove(&id)?;
         self.bytes -= removed.own_bytes();
         self.requests -= removed.held.requests;
-        self.pools.end_all(&removed.turns);
+        self.pools.end_all(&removed.reservations);
         Some(removed)
     }
 }

@@ -1,15 +1,15 @@
-//! The turns of a watch stream in the budget of the clients.
+//! The reservations of a watch stream in the budget of the clients.
 //!
 //! Only a pull shows how large the next events are. While the member has enough memory, a stream therefore pulls first, and
-//! takes the turn at once afterwards. While memory is scarce, the pull gets a limit instead:
+//! takes the reservation at once afterwards. While memory is scarce, the pull gets a limit instead:
 //!
 //! ```text
 //! pull, with the limit for tiny responses      the hub withholds an event of 500 KB, and moves no cursor
-//! wait for a turn of 500 KB
-//! pull, with that limit                        the event; the turn now counts its value once for all streams
+//! wait for a reservation of 500 KB
+//! pull, with that limit                        the event; the reservation now counts its value once for all streams
 //! ```
 //!
-//! A backlog of small events leaves in turns of at most 64 KiB, and so never waits behind the lists of other clients.
+//! A backlog of small events leaves in pulls of at most 64 KiB, and so never waits behind the lists of other clients.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -17,34 +17,34 @@ use std::task::{Context, Poll, ready};
 use futures_util::future::BoxFuture;
 
 use crate::logic::watch::Responses;
-use crate::member::net::{Account, CallMemory, SMALL_BYTES_MAX, Turn};
+use crate::member::net::{Account, CallMemory, MemoryReservation, SMALL_BYTES_MAX};
 
-pub(super) struct Turns {
+pub(super) struct Reservations {
     memory: CallMemory,
     account: Account,
     next: Next,
-    /// Whether the call may have a current turn, which must end with the pieces of the last pull.
+    /// Whether the call may have a current reservation, which must end with the pieces of the last pull.
     is_sending: bool,
 }
 
-/// The turn for the next pull.
+/// The reservation for the next pull.
 #[derive(Default)]
 enum Next {
     #[default]
     None,
     Waiting {
         bytes: usize,
-        turn: BoxFuture<'static, Turn>,
+        reservation: BoxFuture<'static, MemoryReservation>,
     },
     /// Outlasts a scan, because the hub may have dropped the events from its memory during the wait.
     Granted {
         bytes: usize,
-        turn: Turn,
+        reservation: MemoryReservation,
     },
 }
 
-impl Turns {
-    /// Returns the turns of the current call, which runs `renew_pin` while it waits.
+impl Reservations {
+    /// Returns the reservations of the current call, which runs `renew_pin` while it waits.
     pub(super) fn new(renew_pin: impl Fn() + Send + Sync + 'static) -> Self {
         let memory = CallMemory::current();
         memory.renew_while_waiting(renew_pin);
@@ -63,26 +63,30 @@ impl Turns {
         }
     }
 
-    /// Begins to wait for a turn for the events that a pull has withheld.
+    /// Begins to wait for a reservation for the events that a pull has withheld.
     pub(super) fn ask(&mut self, bytes: usize) {
-        self.next =
-            Next::Waiting { bytes, turn: Box::pin(Turn::to_read(self.memory.clone(), bytes)) };
+        self.next = Next::Waiting {
+            bytes,
+            reservation: Box::pin(MemoryReservation::to_read(self.memory.clone(), bytes)),
+        };
     }
 
     /// Returns once the stream may pull.
     pub(super) fn poll_wait(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if let Next::Waiting { bytes, turn } = &mut self.next {
-            self.next = Next::Granted { bytes: *bytes, turn: ready!(turn.as_mut().poll(cx)) };
+        if let Next::Waiting { bytes, reservation } = &mut self.next {
+            self.next =
+                Next::Granted { bytes: *bytes, reservation: ready!(reservation.as_mut().poll(cx)) };
         }
         Poll::Ready(())
     }
 
-    /// Returns a turn whose events are gone, because their watcher was cancelled.
+    /// Returns a reservation whose events are gone, because their watcher was cancelled.
     pub(super) fn give_up(&mut self) {
         self.next = Next::None;
     }
 
-    /// Puts the responses of a pull into a turn, unless they are tiny. A large revision that follows takes its own turns.
+    /// Reserves memory for the responses of a pull, unless they are tiny. A large revision that follows takes its own
+    /// reservations.
     ///
     /// A pull that has withheld events is a part of a backlog, which could fill the socket, however tiny each event is.
     pub(super) fn begin_sending(&mut self, responses: &Responses, has_large_revision: bool) {
@@ -91,10 +95,12 @@ impl Turns {
         self.is_sending = has_large_revision || !is_tiny;
         // The headers of a pull may exceed its limit, which must not make a small response large.
         let pulled_bytes = responses.len().min(responses.bytes_max.unwrap_or(usize::MAX));
-        let mut turn = match std::mem::take(&mut self.next) {
+        let mut reservation = match std::mem::take(&mut self.next) {
             _ if is_tiny => return,
-            Next::Granted { turn, .. } => turn,
-            Next::None | Next::Waiting { .. } => Turn::for_encoded(&self.account, pulled_bytes),
+            Next::Granted { reservation, .. } => reservation,
+            Next::None | Next::Waiting { .. } => {
+                MemoryReservation::for_encoded(&self.account, pulled_bytes)
+            }
         };
         // Otherwise a backlog of tiny events would pass the queue with each pull. The withheld bytes may be many small
         // events. If the next one is large, the next pull withholds it again, and the stream then asks for all of it.
@@ -104,16 +110,16 @@ impl Turns {
             self.ask(bytes.min(SMALL_BYTES_MAX));
         }
         match self.memory.is_translated() {
-            true => turn.fit(responses.len(), Vec::new()),
-            false => turn.fit(responses.copied_len(), responses.shared_values()),
+            true => reservation.fit(responses.len(), Vec::new()),
+            false => reservation.fit(responses.copied_len(), responses.shared_values()),
         }
-        self.memory.set_turn(Some(Arc::new(turn)));
+        self.memory.set_reservation(Some(Arc::new(reservation)));
     }
 
-    /// Notes that all pieces of the last pull have left the stream. They keep their turn until they are sent.
+    /// Notes that all pieces of the last pull have left the stream. They keep their reservation until they are sent.
     pub(super) fn end_sending(&mut self) {
         if std::mem::take(&mut self.is_sending) {
-            self.memory.set_turn(None);
+            self.memory.set_reservation(None);
         }
     }
 }

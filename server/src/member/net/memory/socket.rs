@@ -33,7 +33,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::either::Either;
 
-use super::{Account, ClientStream, Decrypted, Intake, Metered};
+use super::{Account, Intake, Metered};
+use crate::member::net::{ClientStream, Decrypted};
 use crate::platform;
 
 /// Queues count in steps of this size, so that small requests cost neither a system call nor a timer.

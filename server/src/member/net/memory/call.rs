@@ -1,4 +1,4 @@
-//! The memory of one call: its request, the rows of its reply, and the turn in which it reads them.
+//! The memory of one call: its request, the rows of its reply, and the reservation under which it reads them.
 
 use std::sync::Arc;
 
@@ -6,8 +6,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::client_memory::{Account, CALL_BYTES, Held};
-use super::turn::{RENEWAL_INTERVAL, Turn};
+use super::account::{Account, CALL_BYTES, Held};
+use super::reservation::{MemoryReservation, RENEWAL_INTERVAL};
 
 /// The estimate [`CALL_BYTES`] stands for a call whose token, request and rows have up to this size together. So a small
 /// call takes the budget's lock only when it begins and ends, and no call counts more than a twelfth too little.
@@ -30,7 +30,7 @@ struct Call {
     /// The bytes of [`CallMemory::replace`].
     passing_bytes: usize,
     /// Covers the pieces that the call produces now.
-    turn: Option<Arc<Turn>>,
+    reservation: Option<Arc<MemoryReservation>>,
     is_translated: bool,
     renewals: Vec<Arc<dyn Fn() + Send + Sync>>,
     renewed_at: Option<Instant>,
@@ -42,7 +42,7 @@ impl CallMemory {
             held,
             kept_bytes: 0,
             passing_bytes: 0,
-            turn: None,
+            reservation: None,
             is_translated: false,
             renewals: Vec::new(),
             renewed_at: None,
@@ -116,17 +116,17 @@ impl CallMemory {
         self.0.lock().kept_bytes
     }
 
-    pub(crate) fn turn(&self) -> Option<Arc<Turn>> {
-        self.0.lock().turn.clone()
+    pub(crate) fn reservation(&self) -> Option<Arc<MemoryReservation>> {
+        self.0.lock().reservation.clone()
     }
 
-    /// Sets the turn of the next pieces. The turn before it ends once its own pieces are sent.
-    pub(crate) fn set_turn(&self, turn: Option<Arc<Turn>>) {
-        self.0.lock().turn = turn;
+    /// Sets the reservation of the next pieces. The reservation before it ends once its own pieces are sent.
+    pub(crate) fn set_reservation(&self, reservation: Option<Arc<MemoryReservation>>) {
+        self.0.lock().reservation = reservation;
     }
 
-    /// Adds a function that renews a pin of the reply. It runs while the reply waits for a turn, so that a compaction does
-    /// not take the client for one that has stopped reading.
+    /// Adds a function that renews a pin of the reply. It runs while the reply waits for a reservation, so that a
+    /// compaction does not take the client for one that has stopped reading.
     pub(crate) fn renew_while_waiting(&self, renew: impl Fn() + Send + Sync + 'static) {
         self.0.lock().renewals.push(Arc::new(renew));
     }

@@ -13,7 +13,9 @@
 //! The meter leaves out the read buffers to which the at most 128 entries of the HPACK table refer.
 
 use super::budget::TABLE_BYTES;
-use super::frames::{DATA, FRAME_BYTES_MAX, FRAME_HEAD_BYTES, HEADERS, PADDED, PREFACE, PRIORITY};
+use crate::member::net::frames::{
+    DATA, FRAME_BYTES_MAX, FRAME_HEAD_BYTES, HEADERS, PADDED, PREFACE, PRIORITY,
+};
 
 const PUSH_PROMISE: u8 = 5;
 const CONTINUATION: u8 = 9;

@@ -21,8 +21,8 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::call_memory::CallMemory;
-use super::client_memory::{Account, Held};
+use super::account::{Account, Held};
+use super::call::CallMemory;
 use super::meter::{FIELD_BYTES, Meter};
 
 /// The memory of a connection that has sent nothing.
@@ -130,7 +130,7 @@ impl Intake {
 
     /// Returns whether the connection has read all bytes, and waits for more. If not, bytes can pile up in the socket
     /// without waking the connection's task.
-    pub(super) fn is_drained(&self) -> bool {
+    pub(in crate::member::net) fn is_drained(&self) -> bool {
         self.0.lock().is_drained
     }
 
@@ -258,7 +258,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {
 }
 
 impl<S> Metered<S> {
-    pub(super) fn get_ref(&self) -> &S {
+    pub(in crate::member::net) fn get_ref(&self) -> &S {
         &self.stream
     }
 

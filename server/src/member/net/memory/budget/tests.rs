@@ -99,7 +99,7 @@ fn wait_for_the_thread_counts_only_if_the_connection_runs_meanwhile() {
 
 /// Each stranger pipelines tiny requests and reads nothing, and none lives long enough to count as stopped.
 #[test]
-fn sockets_that_fill_without_turns_neither_fill_the_pool_nor_displace_a_client() {
+fn sockets_that_fill_without_reservations_neither_fill_the_pool_nor_displace_a_client() {
     let mut budget = Budget::new(64 * MIB);
     let client = open(&mut budget, Standing::Known, 2 * MIB);
     for _ in 0..1000 {

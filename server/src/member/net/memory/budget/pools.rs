@@ -1,4 +1,4 @@
-//! The pools in which responses take their turns, and the size of each.
+//! The pools in which responses reserve their memory, and the size of each.
 //!
 //! A response holds memory in two stages, one after the other. Each stage has one pool for large responses, and one for
 //! *small* responses of up to 64 KiB. All are shares of the *room*, which is the part of the budget that connections, watchers
@@ -15,7 +15,8 @@
 //! of its large pool while no large response waits there. Otherwise a thousand watchers of one small event would queue
 //! beside free memory.
 //!
-//! The last quarter is left for new requests, for the lanes of `express`, and for *tiny* responses, which need no turn at all.
+//! The last quarter is left for new requests, for the lanes of `express`, and for *tiny* responses, which need no
+//! reservation at all.
 //!
 //! A stage is *tight* once it holds an eighth of the room, or a response waits in it. Until then, responses take as much as
 //! they like, so a member with enough memory sends at full speed.
@@ -111,12 +112,13 @@ impl Pressure {
         self.is_tight[pool.large() as usize].load(Relaxed)
     }
 
-    /// Returns whether the slices of large responses have to wait for their turn.
+    /// Returns whether the slices of large responses have to wait for their reservation.
     pub(in crate::member::net) fn is_send_full(&self) -> bool {
         self.is_send_full.load(Relaxed)
     }
 
-    /// Returns the largest response that needs no turn. If each open call had one, they would take an eighth of the room.
+    /// Returns the largest response that needs no reservation. If each open call had one, they would take an eighth of the
+    /// room.
     pub(in crate::member::net) fn tiny_bytes(&self) -> usize {
         self.tiny_bytes.load(Relaxed)
     }
@@ -158,7 +160,7 @@ impl Budget {
 
     /// Returns the bytes of responses that must fit into the budget.
     ///
-    /// A single row can be larger than a small budget, and must still be sent. Such a turn makes other responses wait,
+    /// A single row can be larger than a small budget, and must still be sent. Such a reservation makes other responses wait,
     /// but it counts here with at most its stage's share, so that it closes no connection.
     pub(super) fn response_bytes(&self) -> usize {
         let read_bytes_max =
@@ -176,7 +178,8 @@ impl Budget {
         self.bytes_beside_lanes(pool.small()).saturating_sub(self.pool_bytes_max(pool.small()))
     }
 
-    /// Returns whether a turn fits. One that is larger than half of the pool needs only that half, or it might never begin.
+    /// Returns whether a reservation fits. One that is larger than half of the pool needs only that half, or it might never
+    /// begin.
     pub(super) fn fits(&self, pool: Pool, bytes: usize) -> bool {
         let bytes_max = self.pool_bytes_max(pool);
         let fits_beside = |used_bytes: usize| used_bytes + bytes.min(bytes_max / 2) <= bytes_max;

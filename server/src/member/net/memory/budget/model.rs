@@ -8,8 +8,8 @@
 //! - Each client that is not closed gets all of its responses.
 //! - Small responses do not wait for large ones.
 //!
-//! A client follows the steps of `turn` and `outflow`, and its socket follows those of the kernel. Some clients read their
-//! socket slowly. The others read it at once, as gRPC libraries do, and return their HTTP/2 window in large steps.
+//! A client follows the steps of `reservation` and `outflow`, and its socket follows those of the kernel. Some clients read
+//! their socket slowly. The others read it at once, as gRPC libraries do, and return their HTTP/2 window in large steps.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -43,7 +43,7 @@ struct Piece {
     event: Option<usize>,
 }
 
-/// A turn that may not have begun.
+/// A reservation that may not have begun.
 struct Wait {
     number: u64,
     granted: Option<Receiver<()>>,
@@ -51,7 +51,7 @@ struct Wait {
 
 struct Sending {
     piece: Piece,
-    turn: Option<u64>,
+    reservation: Option<u64>,
     /// The bytes that hyper has not got.
     unsent_bytes: usize,
 }
@@ -59,7 +59,7 @@ struct Sending {
 /// Bytes in hyper. They keep their piece in memory.
 struct Slice {
     bytes: usize,
-    turn: Option<u64>,
+    reservation: Option<u64>,
     is_last: bool,
 }
 
@@ -105,7 +105,7 @@ struct Model {
     clients: Vec<Client>,
     random: Rng,
     /// False for a member that hands out memory first, and chooses a victim afterwards.
-    takes_turns: bool,
+    reserves: bool,
     now_ms: u64,
 }
 
@@ -207,11 +207,11 @@ impl Client {
         self.unread.is_empty() && self.sending.is_none() && self.socket_bytes == 0
     }
 
-    /// Returns the number of a turn once it has begun.
-    fn poll_turn(&mut self, budget: &mut Budget, pool: Pool, bytes: usize) -> Option<u64> {
+    /// Returns the number of a reservation once it has begun.
+    fn poll_reservation(&mut self, budget: &mut Budget, pool: Pool, bytes: usize) -> Option<u64> {
         if self.wait.is_none() {
             let sender = Sender { user: 0, connection: self.id };
-            self.wait = match budget.request_turn(self.id, sender, pool, bytes) {
+            self.wait = match budget.request_reservation(self.id, sender, pool, bytes) {
                 Admission::Granted(number) => Some(Wait { number, granted: None }),
                 Admission::Queued(number, granted) => Some(Wait { number, granted: Some(granted) }),
                 Admission::Later => None,
@@ -224,51 +224,51 @@ impl Client {
     }
 
     /// Reads and encodes the next piece, if it may.
-    fn produce(&mut self, budget: &mut Budget, takes_turns: bool) -> Option<Sending> {
+    fn produce(&mut self, budget: &mut Budget, reserves: bool) -> Option<Sending> {
         let piece = *self.unread.front()?;
-        let needs_turn = piece.bytes > budget.pressure.tiny_bytes() || self.wait.is_some();
-        let turn = match takes_turns && needs_turn {
-            true => Some(self.poll_turn(budget, piece.pool, piece.bytes)?),
+        let needs_reservation = piece.bytes > budget.pressure.tiny_bytes() || self.wait.is_some();
+        let reservation = match reserves && needs_reservation {
+            true => Some(self.poll_reservation(budget, piece.pool, piece.bytes)?),
             false => None,
         };
-        if let Some((turn, address)) = turn.zip(piece.event) {
+        if let Some((reservation, address)) = reservation.zip(piece.event) {
             let value = SharedValue { address, bytes: piece.bytes };
-            budget.fit_turn(self.id, piece.pool, turn, 0, vec![value]);
+            budget.fit_reservation(self.id, piece.pool, reservation, 0, vec![value]);
         }
         self.unread.pop_front();
-        Some(Sending { piece, turn, unsent_bytes: piece.bytes })
+        Some(Sending { piece, reservation, unsent_bytes: piece.bytes })
     }
 
     /// Passes the next slice to hyper, if it may.
-    fn hand_over(&mut self, budget: &mut Budget, takes_turns: bool) -> Option<Slice> {
+    fn hand_over(&mut self, budget: &mut Budget, reserves: bool) -> Option<Slice> {
         let is_held_back = budget.pressure.is_tight(Pool::Send)
             && budget.pressure.is_backed_up(self.socket_bytes, self.socket_bytes);
-        if takes_turns && is_held_back && self.wait.is_none() {
+        if reserves && is_held_back && self.wait.is_none() {
             return None;
         }
         if self.sending.is_none() {
-            self.sending = self.produce(budget, takes_turns);
+            self.sending = self.produce(budget, reserves);
         }
         let mut bytes = self.sending.as_ref()?.unsent_bytes;
-        let mut turn = None;
-        if self.sending.as_ref()?.turn.is_some() {
+        let mut reservation = None;
+        if self.sending.as_ref()?.reservation.is_some() {
             // A slice that has had to wait is small, even if the pool is no longer tight.
             let has_waited = self.wait.is_some();
             bytes =
                 bytes.min(if has_waited { BACKLOG_BYTES } else { budget.pressure.slice_bytes() });
             let pool = self.sending.as_ref()?.piece.pool.sending();
-            turn = Some(self.poll_turn(budget, pool, bytes)?);
+            reservation = Some(self.poll_reservation(budget, pool, bytes)?);
         }
         let sending = self.sending.as_mut()?;
         sending.unsent_bytes -= bytes;
-        Some(Slice { bytes, turn, is_last: sending.unsent_bytes == 0 })
+        Some(Slice { bytes, reservation, is_last: sending.unsent_bytes == 0 })
     }
 
     /// Moves bytes to the socket until the socket or the budget takes no more.
-    fn send(&mut self, budget: &mut Budget, takes_turns: bool) {
+    fn send(&mut self, budget: &mut Budget, reserves: bool) {
         while !self.flags.is_evicted.load(Relaxed) {
             if self.slice.is_none() {
-                self.slice = self.hand_over(budget, takes_turns);
+                self.slice = self.hand_over(budget, reserves);
             }
             let (Some(slice), Some(sending)) = (&mut self.slice, &self.sending) else { return };
             let pool = sending.piece.pool;
@@ -280,9 +280,14 @@ impl Client {
             slice.bytes -= written_bytes;
             self.socket_bytes += written_bytes;
             let Some(sent) = self.slice.take_if(|slice| slice.bytes == 0) else { return };
-            let piece_turn = self.sending.take_if(|_| sent.is_last).and_then(|piece| piece.turn);
-            sent.turn.into_iter().for_each(|turn| budget.end_turn(self.id, pool.sending(), turn));
-            piece_turn.into_iter().for_each(|turn| budget.end_turn(self.id, pool, turn));
+            let piece_reservation =
+                self.sending.take_if(|_| sent.is_last).and_then(|piece| piece.reservation);
+            sent.reservation.into_iter().for_each(|reservation| {
+                budget.end_reservation(self.id, pool.sending(), reservation)
+            });
+            piece_reservation
+                .into_iter()
+                .for_each(|reservation| budget.end_reservation(self.id, pool, reservation));
             self.report(budget);
         }
     }
@@ -302,11 +307,12 @@ impl Client {
     }
 
     fn report(&mut self, budget: &mut Budget) {
-        let without_turn = self.sending.as_ref().filter(|sending| sending.turn.is_none());
+        let without_reservation =
+            self.sending.as_ref().filter(|sending| sending.reservation.is_none());
         let amount = Amount {
             bytes: CONNECTION_BYTES
                 + self.request_bytes
-                + without_turn.map_or(0, |sending| sending.piece.bytes),
+                + without_reservation.map_or(0, |sending| sending.piece.bytes),
             socket_bytes: self.buffered_bytes(),
             requests: 1,
             calls: 0,
@@ -321,7 +327,7 @@ impl Client {
 }
 
 impl Model {
-    fn new(seed: u64, takes_turns: bool) -> Self {
+    fn new(seed: u64, reserves: bool) -> Self {
         let mut random = Rng::with_seed(seed);
         let bytes_max = random.usize(16..48) << 20;
         let mut budget = Budget::new(bytes_max);
@@ -333,7 +339,7 @@ impl Model {
             client
         };
         let clients = (0..count).map(connect).collect();
-        Self { budget, clients, random, takes_turns, now_ms: 0 }
+        Self { budget, clients, random, reserves, now_ms: 0 }
     }
 
     /// Lets a client write a value, which each watcher gets, and lets other clients begin a list.
@@ -371,7 +377,8 @@ impl Model {
         let stopped =
             self.clients.iter().filter(|client| self.now_ms - client.moved_ms >= STOPPED_MS_MAX);
         let pieces = stopped.filter_map(|client| client.sending.as_ref());
-        let in_pool = pieces.filter(|sending| sending.turn.is_some() && sending.piece.pool == pool);
+        let in_pool =
+            pieces.filter(|sending| sending.reservation.is_some() && sending.piece.pool == pool);
         let bytes: usize = in_pool.map(|sending| sending.piece.bytes).sum();
         if self.budget.pools.has_waiters_in(pool) && bytes > self.budget.pool_bytes_max(pool) / 8 {
             return Err(format!("stopped clients keep {bytes} bytes at {} ms", self.now_ms));
@@ -385,7 +392,7 @@ impl Model {
         for client in &mut self.clients {
             client.read(self.now_ms);
             client.report(&mut self.budget);
-            client.send(&mut self.budget, self.takes_turns);
+            client.send(&mut self.budget, self.reserves);
             client.report(&mut self.budget);
         }
         self.budget.tick(self.now_ms);
@@ -442,9 +449,9 @@ fn clients_that_read_are_served_within_the_limit() {
     }
 }
 
-/// Shows that the model's floods are large enough to need the turns.
+/// Shows that the model's floods are large enough to need the reservations.
 #[test]
-fn clients_that_read_are_closed_without_turns() {
+fn clients_that_read_are_closed_without_reservations() {
     let failures = (0..10).filter_map(|seed| Model::new(seed, false).run().err());
     let closed = failures.filter(|failure| failure.contains("is closed")).count();
     assert!(closed >= 5, "{closed} of 10 seeds");
@@ -463,7 +470,7 @@ fn with_slow_clients(count: usize, (window_bytes, parts): (usize, usize), piece:
         client
     };
     let clients = (0..count).map(connect).collect();
-    Model { budget, clients, random: Rng::with_seed(0), takes_turns: true, now_ms: 0 }
+    Model { budget, clients, random: Rng::with_seed(0), reserves: true, now_ms: 0 }
 }
 
 const LIST_PIECE: Piece = Piece { bytes: PIECE_BYTES, pool: Pool::Read, event: None };
@@ -497,7 +504,10 @@ fn small_responses_do_not_wait_for_slow_listers() {
         for bytes in [5000, 64 << 10, 20_000].repeat(4) {
             model.pass(7000);
             assert!(model.budget.pools.has_waiters_in(Pool::Read), "the flood is too small");
-            assert!(bytes > model.budget.pressure.tiny_bytes(), "the response needs no turn");
+            assert!(
+                bytes > model.budget.pressure.tiny_bytes(),
+                "the response needs no reservation"
+            );
             // The socket takes one slice in each step.
             let sending_ms = (bytes.div_ceil(BACKLOG_BYTES) as u64 + 1) * STEP_MS;
             let served_ms = model.time_to_serve([Piece::of_event(bytes, model.now_ms)]);
@@ -515,7 +525,7 @@ fn slow_clients_leave_the_lanes_to_ordinary_ones() {
             model.budget.bytes_max = 10 * MIB;
             // Only a full window shows that a client is slow, so each one may pass through a lane until then.
             let is_marked = |connection: &Connection| {
-                connection.turns.lane_records[piece.pool as usize].is_slow
+                connection.reservations.lane_records[piece.pool as usize].is_slow
             };
             while !model.budget.connections.values().all(is_marked) {
                 assert!(model.now_ms < DEADLINE_MS, "{window:?}: a slow client is never marked");
@@ -535,7 +545,7 @@ fn client_is_no_longer_slow_after_a_pause() {
     model.clients[0].unread.truncate(1);
     let id = model.clients[0].id;
     let is_slow = |model: &Model| {
-        model.budget.connections[&id].turns.lane_records[Pool::Read as usize].is_slow
+        model.budget.connections[&id].reservations.lane_records[Pool::Read as usize].is_slow
     };
     model.pass(20_000);
     assert!(is_slow(&model));

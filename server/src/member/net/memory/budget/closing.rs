@@ -6,7 +6,7 @@
 //! ones displace a client that does real work. So the connections form groups by their [`Standing`], and the first group
 //! that holds more than a quarter of the budget loses a connection. Within the group, or among all connections if there
 //! is no such group, the victim is the stopped client that has been stuck longest. If no client has stopped, the
-//! victim is the largest one. The turns of a client that reads count neither for its size nor for its group.
+//! victim is the largest one. The reservations of a client that reads count neither for its size nor for its group.
 //!
 //! An evicted connection frees its memory only once its tasks have run. In a burst, each connection could take the place
 //! of the one before, and all would hold their memory at once. So while evicted connections hold more than the budget,
@@ -72,8 +72,9 @@ impl Connection {
 
     /// Returns the bytes of the connection in a pool. A value that it shares with other connections counts in full.
     fn pool_bytes(&self, pool: Pool) -> usize {
-        let socket_bytes = if pool == self.turns.socket_pool { self.turns.socket_bytes } else { 0 };
-        self.turns.bytes(pool) + socket_bytes
+        let socket_bytes =
+            if pool == self.reservations.socket_pool { self.reservations.socket_bytes } else { 0 };
+        self.reservations.bytes(pool) + socket_bytes
     }
 
     fn all_bytes(&self) -> usize {
@@ -91,7 +92,7 @@ impl Connection {
 impl Budget {
     /// Closes stopped clients while other responses wait for their memory in `pool`.
     ///
-    /// Together they may keep an eighth of the pool, because any waiting response gets its turn beside that much. So a
+    /// Together they may keep an eighth of the pool, because any waiting response gets its reservation beside that much. So a
     /// single client that pauses, or a busy connection with one unread stream, outlasts a flood of other clients.
     pub(super) fn close_stopped(&mut self, pool: Pool) {
         if !self.is_short_of(pool) {
@@ -117,7 +118,7 @@ impl Budget {
             }
             stopped_bytes -= bytes;
             self.evict(id);
-            self.grant_turns();
+            self.grant_reservations();
         }
     }
 
@@ -154,7 +155,7 @@ impl Budget {
         let Some(flags) = self.connections.get(&id).map(|connection| &connection.flags) else {
             return;
         };
-        // The removal wakes the responses that wait for a turn. They must see why.
+        // The removal wakes the responses that wait for a reservation. They must see why.
         flags.is_evicted.store(true, Relaxed);
         let connection = self.remove(id).expect("the connection was just found");
         self.note_evicted(id, connection.held.bytes - connection.requests_peak * TABLE_BYTES);
