@@ -139,7 +139,8 @@ impl Backpressure {
     }
 
     pub(super) fn end_reply(&self, request_bytes: usize) {
-        self.answered_bytes.fetch_sub(request_bytes, SeqCst);
+        let counted_bytes = self.answered_bytes.fetch_sub(request_bytes, SeqCst);
+        debug_assert!(counted_bytes >= request_bytes, "a reply ends only after it has begun");
         self.connection.wake();
     }
 
@@ -157,7 +158,8 @@ impl Backpressure {
         if new > old {
             self.call_bytes.fetch_add(new - old, Relaxed);
         } else if new < old {
-            self.call_bytes.fetch_sub(old - new, Relaxed);
+            let counted_bytes = self.call_bytes.fetch_sub(old - new, Relaxed);
+            debug_assert!(counted_bytes >= old, "a holder returns only what it took");
         }
     }
 

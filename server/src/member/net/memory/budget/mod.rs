@@ -40,6 +40,7 @@ mod reservations;
 mod tests;
 
 use std::collections::HashMap;
+use std::ops::{Add, Sub};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -145,6 +146,39 @@ pub(super) enum Activity {
     Sending,
     /// Responses wait for a reservation, or the budget depends on the free memory.
     Scarce,
+}
+
+impl Amount {
+    /// Returns whether each count is at least that of `other`.
+    fn covers(self, other: Self) -> bool {
+        self.combine(other, usize::min) == other
+    }
+
+    fn combine(self, other: Self, combine: impl Fn(usize, usize) -> usize) -> Self {
+        Self {
+            bytes: combine(self.bytes, other.bytes),
+            socket_bytes: combine(self.socket_bytes, other.socket_bytes),
+            requests: combine(self.requests, other.requests),
+            calls: combine(self.calls, other.calls),
+            pieces: combine(self.pieces, other.pieces),
+        }
+    }
+}
+
+impl Add for Amount {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        self.combine(other, usize::add)
+    }
+}
+
+impl Sub for Amount {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        self.combine(other, usize::sub)
+    }
 }
 
 impl Connection {
@@ -287,6 +321,10 @@ impl Budget {
         for pool in Pool::ALL {
             self.close_stopped(pool);
         }
+        // This visits each reservation under the budget's lock, which would delay requests.
+        if cfg!(debug_assertions) {
+            self.assert_sums();
+        }
         if self.pools.has_waiters() || self.used_bytes() > self.assured_bytes() {
             Activity::Scarce
         } else if is_sending {
@@ -353,14 +391,10 @@ impl Budget {
             return self.change_evicted(id, old.bytes, new.bytes);
         };
         self.bytes -= connection.own_bytes();
-        let held = &mut connection.held;
-        held.requests = held.requests + new.requests - old.requests;
-        held.calls = held.calls + new.calls - old.calls;
-        held.pieces = held.pieces + new.pieces - old.pieces;
-        held.socket_bytes = held.socket_bytes + new.socket_bytes - old.socket_bytes;
-        let more_tables = held.requests.saturating_sub(connection.requests_peak);
-        let added_bytes = new.bytes + more_tables * TABLE_BYTES;
-        held.bytes = held.bytes + added_bytes - old.bytes;
+        debug_assert!(connection.held.covers(old), "a holder returns only what it took");
+        connection.held = connection.held - old + new;
+        let more_tables = connection.held.requests.saturating_sub(connection.requests_peak);
+        connection.held.bytes += more_tables * TABLE_BYTES;
         connection.requests_peak += more_tables;
         if new.requests != old.requests {
             self.clock += 1;
@@ -381,6 +415,7 @@ impl Budget {
     /// Restores the invariants after a change: all connections fit, and no response waits that would fit.
     fn rebalance(&mut self) {
         self.evict_excess();
+        debug_assert!(self.used_bytes() <= self.bytes_max, "the remaining connections fit");
         self.grant_reservations();
     }
 
@@ -389,6 +424,23 @@ impl Budget {
         self.bytes -= removed.own_bytes();
         self.requests -= removed.held.requests;
         self.pools.end_all(&removed.reservations);
+        // Each total must be 0 now. A leak would shrink the budget until the member restarts.
+        if self.connections.is_empty() {
+            self.assert_sums();
+        }
         Some(removed)
+    }
+
+    /// Asserts that each running total equals the sum over the connections.
+    ///
+    /// That holds whatever the holders report: each change of a connection subtracts its old part from the totals and adds
+    /// its new part, under one lock.
+    fn assert_sums(&self) {
+        let connections = || self.connections.values();
+        let own_bytes: usize = connections().map(Connection::own_bytes).sum();
+        assert_eq!(self.bytes, own_bytes, "the held bytes are those of the connections");
+        let requests: usize = connections().map(|connection| connection.held.requests).sum();
+        assert_eq!(self.requests, requests, "the requests are those of the connections");
+        self.pools.assert_sums(connections().map(|connection| &connection.reservations));
     }
 }

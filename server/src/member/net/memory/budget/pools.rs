@@ -86,7 +86,7 @@ impl Pool {
         }
     }
 
-    fn share_of(self, room_bytes: usize) -> usize {
+    const fn share_of(self, room_bytes: usize) -> usize {
         match self {
             Self::Read => room_bytes / 4,
             Self::Send => room_bytes / 8 * 3,
@@ -94,6 +94,12 @@ impl Pool {
         }
     }
 }
+
+const _: () = {
+    let large = Pool::Read.share_of(16) + Pool::Send.share_of(16);
+    let small = Pool::SmallRead.share_of(16) + Pool::SmallSend.share_of(16);
+    assert!(large + small == 12, "the pools leave a quarter of the room");
+};
 
 /// Without a budget, nothing is tight and each response is tiny.
 impl Default for Pressure {

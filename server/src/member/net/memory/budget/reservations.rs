@@ -250,6 +250,37 @@ impl Pools {
         reservations.socket_bytes = bytes;
     }
 
+    /// Asserts that the totals of each pool equal the sums over all `connections`.
+    pub(super) fn assert_sums<'a>(
+        &self,
+        connections: impl Iterator<Item = &'a ConnectionReservations>,
+    ) {
+        let mut expected = Self::default();
+        for connection in connections {
+            expected.socket_bytes[connection.socket_pool as usize] += connection.socket_bytes;
+            for pool in Pool::ALL {
+                let mut bytes = 0;
+                for grant in connection.granted[pool as usize].values() {
+                    expected.add(pool, grant);
+                    bytes += grant.all_bytes();
+                }
+                assert_eq!(
+                    connection.bytes(pool),
+                    bytes,
+                    "a connection has the bytes of its grants"
+                );
+            }
+        }
+        let lane_bytes = |pools: &Self| pools.lanes.each_ref().map(|lanes| lanes.bytes);
+        assert_eq!(
+            self.reserved_bytes, expected.reserved_bytes,
+            "a pool has the bytes of its grants"
+        );
+        assert_eq!(self.socket_bytes, expected.socket_bytes, "a pool has the bytes of its sockets");
+        assert_eq!(lane_bytes(self), lane_bytes(&expected), "a lane has the bytes of its grants");
+        assert!(self.shared == expected.shared, "each reference to a shared value has a grant");
+    }
+
     /// Ends all reservations of a connection that has ended, and its waits.
     pub(super) fn end_all(&mut self, reservations: &ConnectionReservations) {
         self.socket_bytes[reservations.socket_pool as usize] -= reservations.socket_bytes;
