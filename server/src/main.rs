@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use quorate_server::cli::{self, certs, ctl, demo, discovery, migrate, snapshot};
+use quorate_server::cli::{self, Tool, certs, ctl, demo, discovery, migrate, snapshot};
 use quorate_server::config::{self, Config};
 use quorate_server::storage::data_dir::exit;
 use quorate_server::storage::state::panics;
@@ -38,7 +38,7 @@ pub(crate) fn main() -> ExitCode {
     restore_process_name();
     demo::end_member_with_demo();
     if let Some((program, args)) = ctl::args_of(arguments()) {
-        let code = ctl::run(program, args);
+        let code = ctl::run(program, args, cli::command);
         if code != ExitCode::SUCCESS {
             snapshot::announce_refused(arguments(), None);
         }
@@ -50,25 +50,24 @@ pub(crate) fn main() -> ExitCode {
         }
         cli::with_other_faults(error, arguments(), variables()).exit()
     });
-    // Without a subcommand, the binary runs a member, as etcd does.
-    if let Some((certs::NAME, args)) = args.subcommand() {
-        return certs::run(args).map_or_else(|error| refuse_start(&error), |()| ExitCode::SUCCESS);
-    }
-    if let Some((cli::DEMO, args)) = args.subcommand() {
-        return demo::run_command(args)
-            .map_or_else(|error| refuse_start(&error), |()| ExitCode::SUCCESS);
-    }
-    if let Some((snapshot::NAME, args)) = args.subcommand() {
-        return snapshot::run(args);
-    }
-    if let Some((migrate::NAME, args)) = args.subcommand() {
-        let Err(error) = migrate::run(args) else { return ExitCode::SUCCESS };
-        print_error(&error);
-        return ExitCode::from(error.exit_code());
-    }
-    match config::load(&args, variables()) {
-        Ok(config) => run_member(config),
-        Err(error) => refuse_start(&error),
+    match Tool::of(&args) {
+        Some(Tool::Certs(options)) => {
+            certs::run(&options).map_or_else(|error| refuse_start(&error), |()| ExitCode::SUCCESS)
+        }
+        Some(Tool::Demo(options)) => {
+            demo::run(options).map_or_else(|error| refuse_start(&error), |()| ExitCode::SUCCESS)
+        }
+        Some(Tool::Snapshot(args)) => snapshot::run(&args),
+        Some(Tool::Migrate(args)) => {
+            let Err(error) = migrate::run(&args) else { return ExitCode::SUCCESS };
+            print_error(&error);
+            ExitCode::from(error.exit_code())
+        }
+        // Without a subcommand, the binary runs a member, as etcd does.
+        None => match config::load(&args, variables()) {
+            Ok(config) => run_member(config),
+            Err(error) => refuse_start(&error),
+        },
     }
 }
 

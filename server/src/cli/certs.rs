@@ -7,14 +7,13 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
-use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, Command, FromArgMatches as _};
+use clap::builder::PathBufValueParser;
+use clap::{Args, ValueHint};
 use quorate_transport::issue::{self, Leaf, Pair, Usage, Validity};
 use quorate_transport::{Certificate, TlsError, unix_now};
 
+use super::common::flags::{Sourced, WithSource};
 use crate::server::write_private;
-
-pub const NAME: &str = "certs";
 
 const CLIENT_CA: &str = "ca";
 const PEER_CA: &str = "peer-ca";
@@ -24,11 +23,16 @@ const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// The longest common name that X.509 allows.
 const NAME_BYTES_MAX: usize = 64;
 
+/// Makes CAs and TLS certificates for members and clients; run it again to renew them
 #[derive(Args)]
-pub(super) struct Options {
+#[command(
+    after_help = "Example:\n  quorate certs --member a=10.0.0.1,a.example.org --member b=10.0.0.2 --client root"
+)]
+pub struct Options {
     /// Directory of the files; its CAs are used if it has any
-    #[arg(long, default_value = "certs")]
-    pub(super) dir: PathBuf,
+    #[arg(long, default_value = "certs", value_hint = ValueHint::AnyPath)]
+    #[arg(value_parser = WithSource(PathBufValueParser::new()))]
+    pub(super) dir: Sourced<PathBuf>,
     /// Write NAME-server.crt and NAME-peer.crt for these DNS names and IP addresses; repeatable
     #[arg(long = "member", value_name = "NAME=HOST,...", value_parser = member, required_unless_present = "clients")]
     pub(super) members: Vec<(String, Vec<String>)>,
@@ -52,29 +56,22 @@ pub enum CertsError {
     Issue { ca: PathBuf, error: TlsError },
 }
 
-pub(super) fn command() -> Command {
-    Options::augment_args(Command::new(NAME))
-        .about("Makes CAs and TLS certificates for members and clients; run it again to renew them")
-        .after_help("Example:\n  quorate certs --member a=10.0.0.1,a.example.org --member b=10.0.0.2 --client root")
-}
-
 /// Writes the files, and prints their paths. Standard error tells which CAs are new.
 ///
 /// # Errors
 /// [`CertsError`]: the process prints it and exits.
-pub fn run(args: &ArgMatches) -> Result<(), CertsError> {
-    let options = Options::from_arg_matches(args).unwrap_or_else(|error| error.exit());
-    if args.value_source("dir") == Some(ValueSource::DefaultValue) {
+pub fn run(options: &Options) -> Result<(), CertsError> {
+    if options.dir.typed.is_none() {
         options.check_default_dir().unwrap_or_else(|error| error.exit());
     }
     let written = options.write()?;
     for stem in &written {
-        let [cert, key] = paths(&options.dir, stem);
+        let [cert, key] = paths(&options.dir.value, stem);
         // The files are written even if the reader has left.
         let _ = writeln!(io::stdout(), "wrote {} and {}", cert.display(), key.display());
     }
     for stem in options.needed_cas() {
-        let [cert, _] = paths(&options.dir, stem);
+        let [cert, _] = paths(&options.dir.value, stem);
         let cert = cert.display();
         let notice = match written.iter().any(|new| new == stem) {
             true => format!(
@@ -118,7 +115,7 @@ impl Options {
     /// A user who renews from inside `certs` would get new CAs in `certs/certs`. Members with those files still look
     /// healthy, but lock out every client that has a certificate of the former CA.
     fn check_default_dir(&self) -> Result<(), clap::Error> {
-        let is_in_dir = |stem: &&str| paths(&self.dir, stem).iter().any(|path| path.exists());
+        let is_in_dir = |stem: &&str| paths(&self.dir.value, stem).iter().any(|path| path.exists());
         let overlooked = match CAS.iter().any(is_in_dir) {
             true => self.needed_cas(),
             false => &CAS,
@@ -126,7 +123,7 @@ impl Options {
         let absent = overlooked.iter().filter(|stem| !is_in_dir(stem));
         let mut files = absent.flat_map(|stem| paths(Path::new(""), stem));
         let Some(found) = files.find(|path| path.exists()) else { return Ok(()) };
-        let (found, dir) = (found.display(), self.dir.display());
+        let (found, dir) = (found.display(), self.dir.value.display());
         let text = format!(
             "the current directory has the CA file {found}, but the default directory ./{dir} does not; a new CA \
              would lock out the existing clients and members. To renew with the CAs of the current directory, add \
@@ -153,7 +150,7 @@ impl Options {
         }
         for (stem, pair) in &made {
             for (path, text) in
-                paths(&self.dir, stem).into_iter().zip([&pair.cert_pem, &pair.key_pem])
+                paths(&self.dir.value, stem).into_iter().zip([&pair.cert_pem, &pair.key_pem])
             {
                 write_private(&path, text).map_err(|error| CertsError::Io {
                     action: "write",
@@ -178,7 +175,7 @@ impl Options {
             Usage::Server => ("server", CLIENT_CA),
             Usage::Client => ("client", CLIENT_CA),
         };
-        let [ca_path, _] = paths(&self.dir, ca_stem);
+        let [ca_path, _] = paths(&self.dir.value, ca_stem);
         let failed = |error| CertsError::Issue { ca: ca_path.clone(), error };
         let unwritten = made.iter().find(|(stem, _)| stem == ca_stem).map(|(_, ca)| ca.clone());
         let ca = match unwritten.or(self.read(ca_stem)?) {
@@ -208,7 +205,7 @@ impl Options {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(CertsError::Io { action: "read", path: path.clone(), error }),
         };
-        let [cert, key] = paths(&self.dir, stem);
+        let [cert, key] = paths(&self.dir.value, stem);
         match (read(&cert)?, read(&key)?) {
             (Some(cert_pem), Some(key_pem)) => Ok(Some(Pair { cert_pem, key_pem })),
             (None, None) => Ok(None),

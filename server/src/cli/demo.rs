@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use clap::Args;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use quorate_proto::shell::shell_word;
@@ -24,6 +25,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tonic::transport::Channel;
 
 use super::certs::{self, CertsError};
+use super::common::flags::Sourced;
 use crate::member::net::Connector;
 use crate::platform;
 use crate::server::StopSignals;
@@ -33,9 +35,6 @@ use crate::tools::backup::location::Location;
 use crate::tools::client::{Credentials, DialOptions, Login};
 use crate::tools::console::Console;
 
-/// The flag that secures the cluster.
-pub(crate) const TLS: &str = "tls";
-const SAMPLE: &str = "sample";
 /// The common name of the client certificate.
 const USER: &str = "root";
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -81,32 +80,23 @@ pub enum DemoError {
     Tls(#[from] TlsError),
 }
 
-pub(super) fn command() -> clap::Command {
-    let flag =
-        |name: &'static str| clap::Arg::new(name).long(name).action(clap::ArgAction::SetTrue);
-    clap::Command::new(super::DEMO)
-        .about(
-            "Starts a cluster of three members on this machine, with data in a temporary directory",
-        )
-        .arg(flag(TLS).help("Make certificates, and require them of clients and peers"))
-        .arg(flag(SAMPLE).help("Add sample data, an hour of light load, quotas and an archive"))
-}
-
-#[derive(Clone, Copy)]
-struct DemoOptions {
+/// Starts a cluster of three members on this machine, with data in a temporary directory
+#[derive(Args, Clone, Copy)]
+#[group(skip)]
+pub struct DemoOptions {
+    /// Make certificates, and require them of clients and peers
+    #[arg(long = "tls")]
     has_tls: bool,
+    /// Add sample data, an hour of light load, quotas and an archive
+    #[arg(long = "sample")]
     has_sample: bool,
 }
 
-/// Runs the demo with the flags of its command line, until SIGINT, SIGTERM or SIGHUP.
+/// Runs the demo until SIGINT, SIGTERM or SIGHUP.
 ///
 /// # Errors
 /// Returns the reason why the cluster cannot run. The members have ended, and their data is removed.
-pub fn run_command(args: &clap::ArgMatches) -> Result<(), DemoError> {
-    run_until_signal(DemoOptions { has_tls: args.get_flag(TLS), has_sample: args.get_flag(SAMPLE) })
-}
-
-fn run_until_signal(options: DemoOptions) -> Result<(), DemoError> {
+pub fn run(options: DemoOptions) -> Result<(), DemoError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     tokio::task::LocalSet::new().block_on(&runtime.map_err(failed("start"))?, async {
         let mut stop = StopSignals::new().map_err(failed("wait for signals"))?;
@@ -405,8 +395,8 @@ async fn is_restorable(archive: PathBuf) -> bool {
 /// Writes the files of `quorate certs`, and returns the settings of their client.
 fn make_certificates(dir: &Path) -> Result<ClientTls, DemoError> {
     let members = NAMES.map(|name| (name.to_owned(), vec![Ipv4Addr::LOCALHOST.to_string()])).into();
-    certs::Options { dir: dir.to_owned(), members, clients: vec![USER.to_owned()], days: 365 }
-        .write()?;
+    let target = Sourced { value: dir.to_owned(), typed: None };
+    certs::Options { dir: target, members, clients: vec![USER.to_owned()], days: 365 }.write()?;
     Ok(ClientTls::from_files(&client_files(dir))?)
 }
 

@@ -3,21 +3,19 @@
 use std::io::{self, Write as _};
 use std::sync::Arc;
 
-use clap::{Arg, ArgMatches, Command};
+use clap::{Args, Subcommand};
 
-use super::ctl::flag;
+use super::common::flags::ArgForms as _;
+use super::common::member_flags::{MemberFlags, hide_for_migration};
+use super::common::start_checks::check_other_settings;
 use super::rehearse;
-use crate::config::{Config, ConfigError};
+use crate::config::ConfigError;
 use crate::platform;
 use crate::server::{ServerError, preflight, setup};
 use crate::storage::data_dir::{DataDir, exit};
 use crate::storage::etcd::EtcdMember;
 use crate::storage::os_fs::OsFs;
-use crate::telemetry::Traces;
 use crate::tools::backup::{Goal, MigrateError, Migration};
-
-/// The name of the subcommand.
-pub const NAME: &str = "migrate";
 
 /// Why the command failed.
 #[derive(Debug, thiserror::Error)]
@@ -38,35 +36,40 @@ impl CommandError {
     }
 }
 
-/// Returns the subcommand. `member_args` are the flags of a member, which name its directories.
-pub(crate) fn command(member_args: impl Iterator<Item = Arg>) -> Command {
-    let shown = ["data-dir", "wal-dir", "config-file", "quorate-drop-v2"];
-    let is_shown = move |arg: &Arg| shown.contains(&arg.get_id().as_str());
-    let member_args: Vec<Arg> =
-        member_args.map(|arg| if is_shown(&arg) { arg } else { arg.hide(true) }).collect();
-    Command::new(NAME)
-        .about("Converts the data directory of a stopped etcd in place")
-        .after_help(
-            "Stop all members of etcd, and run this for each of them. Give it all flags and variables of the \
-             member, so that it checks them too. etcd's files stay in DATA_DIR/etcd-backup.",
-        )
-        .arg(flag("check", "Only check that the directory can be converted"))
-        .args(&member_args)
-        .override_usage("quorate migrate [OPTIONS] [COMMAND]")
-        .args_conflicts_with_subcommands(true)
-        .subcommand(rehearse::command().args(member_args))
+/// Converts the data directory of a stopped etcd in place
+#[derive(Args)]
+#[group(skip)]
+#[command(
+    after_help = "Stop all members of etcd, and run this for each of them. Give it all flags and variables of the \
+    member, so that it checks them too. etcd's files stay in DATA_DIR/etcd-backup."
+)]
+#[command(override_usage = "quorate migrate [OPTIONS] [COMMAND]")]
+#[command(args_conflicts_with_subcommands = true, mut_args = hide_for_migration)]
+pub struct MigrateArgs {
+    /// Only check that the directory can be converted
+    #[arg(long, switch())]
+    check: bool,
+    #[command(flatten)]
+    member: MemberFlags,
+    #[command(subcommand)]
+    command: Option<MigrateCommand>,
+}
+
+#[derive(Subcommand)]
+enum MigrateCommand {
+    Rehearse(rehearse::RehearseArgs),
 }
 
 /// Runs `quorate migrate`. Succeeds without a change if the directory is converted already.
 ///
 /// # Errors
 /// [`CommandError`], with a text for people.
-pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
+pub fn run(args: &MigrateArgs) -> Result<(), CommandError> {
     platform::require_linux("`quorate migrate`").map_err(|error| ConfigError(error.to_string()))?;
-    if let Some((rehearse::NAME, args)) = args.subcommand() {
+    if let Some(MigrateCommand::Rehearse(args)) = &args.command {
         return Ok(rehearse::run(args)?);
     }
-    let config = super::config_of_stopped_member(args)?;
+    let config = args.member.config_of_stopped_member()?;
     let setup = setup(&config, Arc::new(OsFs));
     let setup = setup.map_err(|error| ConfigError(format!("cannot start: {error}")))?;
     let dir = setup.data_dir.display();
@@ -84,7 +87,7 @@ pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
         Migration::Whole(etcd) => say(&describe(etcd)),
         Migration::Interrupted => say("Found an interrupted migration."),
     }
-    let goal = if args.get_flag("check") { Goal::Writes } else { Goal::Start };
+    let goal = if args.check { Goal::Writes } else { Goal::Start };
     let refused = |error: ServerError| ConfigError(error.to_string());
     let mut warnings = preflight::check_files(&config, &migration).map_err(refused)?;
     preflight::check_listeners(&config).map_err(refused)?;
@@ -94,7 +97,7 @@ pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
     for warning in &warnings {
         say(&format!("Warning: {warning}."));
     }
-    if args.get_flag("check") {
+    if args.check {
         say(&format!("{dir} can be migrated."));
         return Ok(());
     }
@@ -107,23 +110,6 @@ pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
         kept.join(" and ")
     ));
     Ok(())
-}
-
-/// Checks the settings that `preflight` leaves out. Returns a warning if flags for TLS may be missing.
-pub(super) fn check_other_settings(config: &Config) -> Result<Option<String>, ConfigError> {
-    if let Some(traces) = &config.traces {
-        Traces::start(traces).map_err(|error| ConfigError(error.to_string()))?.stop();
-    }
-    let unchecked = match (&config.listen.tls.client, &config.listen.tls.peer) {
-        (None, None) => "TLS files",
-        (None, Some(_)) => "TLS files for clients",
-        (Some(_), None) => "TLS files for peers",
-        (Some(_), Some(_)) => return Ok(None),
-    };
-    Ok(Some(format!(
-        "{unchecked} were not checked, because no flag names any. If the member has such flags, give them to this \
-         command too"
-    )))
 }
 
 fn describe(etcd: &EtcdMember) -> String {

@@ -6,8 +6,11 @@
 //! - [`certs`]: makes CAs and certificates.
 //! - [`demo`]: a cluster of three processes on one machine.
 //! - [`discovery`]: finds the initial members before a member's first start.
+//!
+//! Imports point one way: from this file to `ctl`, from there to `snapshot`, and from each command to `common`.
 
 pub mod certs;
+mod common;
 pub mod ctl;
 pub mod demo;
 pub mod discovery;
@@ -15,22 +18,33 @@ mod faults;
 pub mod migrate;
 mod rehearse;
 pub mod snapshot;
-mod start_checks;
 
 use std::ffi::OsString;
-use std::io;
 
 use clap::error::{ContextKind, ContextValue};
-use clap::{ArgMatches, Command};
+use clap::{ArgMatches, Command, FromArgMatches as _, Subcommand};
 
-use crate::config::{self, Config, ConfigError};
+use crate::config;
 use crate::etcd_version::ETCD_VERSION;
 use crate::platform;
-
 pub use faults::with_other_faults;
 
-/// The subcommand that starts a cluster on this machine.
-pub const DEMO: &str = "demo";
+// The subcommands that `main` runs instead of a member. A doc comment here would replace the help text of the program.
+#[derive(Subcommand)]
+pub enum Tool {
+    Demo(demo::DemoOptions),
+    Certs(certs::Options),
+    Snapshot(Box<snapshot::SnapshotArgs>),
+    Migrate(Box<migrate::MigrateArgs>),
+}
+
+impl Tool {
+    /// Returns the subcommand in the result of [`parse_args`], if it has one.
+    pub fn of(args: &ArgMatches) -> Option<Self> {
+        let is_named = args.subcommand_name().is_some_and(Self::has_subcommand);
+        is_named.then(|| Self::from_arg_matches(args).unwrap_or_else(|error| error.exit()))
+    }
+}
 
 /// Reads the command line, whose first argument is the name of the program.
 ///
@@ -139,38 +153,9 @@ fn without_dashes(arg: &OsString) -> Option<&str> {
     flag.starts_with(|c: char| c.is_ascii_alphabetic()).then_some(flag)
 }
 
-/// Takes the result of printing, and ignores that the reader has gone, as after `| head`.
-fn unless_closed(printed: io::Result<()>) -> io::Result<()> {
-    match printed {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        printed => printed,
-    }
-}
-
-/// Returns the environment variables that are valid UTF-8.
-fn variables() -> impl Iterator<Item = (String, String)> {
-    std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-}
-
-/// Returns the settings for a command that writes a data directory.
-fn config_of_stopped_member(args: &ArgMatches) -> Result<Config, ConfigError> {
-    let config = config::load(args, variables())?;
-    // With an ignored --data-dir, the command would change another directory.
-    match config.notices.iter().find(|text| text.contains(config::BESIDE_FILE)) {
-        Some(ignored) => Err(ConfigError(ignored.clone())),
-        None if start_checks::lacks_member(&config) => config.check_restore().map(|()| config),
-        None => Ok(config),
-    }
-}
-
 /// Returns the command line of the whole program.
-fn command() -> Command {
-    member_command()
-        .subcommand(demo::command())
-        .subcommand(certs::command())
-        .subcommand(snapshot::command(config::member_args()))
-        .subcommand(migrate::command(config::member_args()))
+pub fn command() -> Command {
+    Tool::augment_subcommands(member_command())
         // For help and completion only: `ctl::args_of` takes these command lines before this one is read.
         .subcommand(ctl::command(ctl::NAME))
         .subcommand(ctl::console::command(ctl::console::NAME))
@@ -206,4 +191,13 @@ fn member_command() -> Command {
         .max_term_width(100)
         .args(config::member_args())
         .after_help(config::unsupported_flags_help())
+}
+
+#[cfg(test)]
+mod tests {
+    /// The attributes `requires` and `conflicts_with` name fields in strings, which only clap can check.
+    #[test]
+    fn attributes_name_only_flags_that_exist() {
+        super::command().debug_assert();
+    }
 }

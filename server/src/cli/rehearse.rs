@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command};
+use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::ctl::login;
-use super::migrate::check_other_settings;
+use super::common::flags::{Sourced, WithSource};
+use super::common::login::{self, LoginFlags};
+use super::common::member_flags::{MemberFlags, hide_for_migration};
+use super::common::start_checks::check_other_settings;
 use crate::config::{self, Config, ConfigError};
 use crate::platform;
 use crate::server::{ServerError, preflight, setup};
@@ -21,45 +22,55 @@ use crate::tools::backup::{Forecast, Migration};
 use crate::tools::client::split_endpoints;
 use crate::tools::rehearsal::{self, HashInterval, Plan, Report};
 
-pub(super) const NAME: &str = "rehearse";
-
 /// The time between two lines of progress on a terminal, and in a log.
 const PROGRESS_INTERVALS: (Duration, Duration) =
     (Duration::from_millis(250), Duration::from_secs(60));
 
-/// Returns the subcommand without the flags of a member.
-pub(super) fn command() -> Command {
-    let time = |name: &'static str| {
-        let parse =
-            |text: &str| config::duration(text).ok_or("expected a duration like 90s, 30m or 48h");
-        Arg::new(name).long(name).value_name("DURATION").value_parser(parse)
-    };
-    Command::new(NAME)
-        .about("Replays the writes of a running etcd in a scratch store, and compares the hashes")
-        .after_help(
-            "Run this beside one member of etcd 3.5 to 3.7, with all flags and variables of that member. It only reads. \
-             It costs etcd a snapshot. Each hash pauses that member's writes for a scan of all rows, so choose a \
-             follower. Exit code 0 means that something was \
-             compared, all of it was equal, and `migrate --check` would refuse nothing. A rehearsal proves nothing about \
-             Raft, watches or latency.",
-        )
-        .arg(time("duration").help("End after this time [default: at Ctrl-C]"))
-        .arg(time("hash-interval").default_value("4m").help("Time between two hashes; without this flag, it doubles while they are equal, up to 4h"))
-        .arg(Arg::new("scratch-dir").long("scratch-dir").value_name("DIR").value_parser(clap::value_parser!(PathBuf)).help(
-            "Directory for a private copy of all data, best on another disk than etcd's [default: $TMPDIR or /var/tmp]",
-        ))
-        .arg(Arg::new("write-out").long("write-out").short('w').value_name("FORMAT").value_parser(["simple", "json"]).default_value("simple").help("Format of the report"))
-        .arg(Arg::new("endpoints").long("endpoints").value_name("URLS").help("Client URL of the member [default: its --advertise-client-urls]"))
-        .args(login::args())
+/// Replays the writes of a running etcd in a scratch store, and compares the hashes
+#[derive(Args)]
+#[group(skip)]
+#[command(mut_args = hide_for_migration)]
+#[command(
+    after_help = "Run this beside one member of etcd 3.5 to 3.7, with all flags and variables of that member. It only reads. \
+    It costs etcd a snapshot. Each hash pauses that member's writes for a scan of all rows, so choose a \
+    follower. Exit code 0 means that something was compared, all of it was equal, and `migrate --check` would \
+    refuse nothing. A rehearsal proves nothing about Raft, watches or latency."
+)]
+pub(super) struct RehearseArgs {
+    #[arg(long, value_parser = duration, help = "End after this time [default: at Ctrl-C]")]
+    duration: Option<Duration>,
+    /// Time between two hashes; without this flag, it doubles while they are equal, up to 4h
+    #[arg(long, value_name = "DURATION", default_value = "4m", value_parser = WithSource(duration))]
+    hash_interval: Sourced<Duration>,
+    #[arg(long, value_name = "DIR")]
+    #[arg(
+        help = "Directory for a private copy of all data, best on another disk than etcd's [default: $TMPDIR or /var/tmp]"
+    )]
+    scratch_dir: Option<PathBuf>,
+    /// Format of the report
+    #[arg(long, short, value_name = "FORMAT", default_value = "simple")]
+    #[arg(value_parser = ["simple", "json"])]
+    write_out: String,
+    #[arg(long, value_name = "URLS")]
+    #[arg(help = "Client URL of the member [default: its --advertise-client-urls]")]
+    endpoints: Option<String>,
+    #[command(flatten)]
+    login: LoginFlags,
+    #[command(flatten)]
+    member: MemberFlags,
+}
+
+fn duration(text: &str) -> Result<Duration, &'static str> {
+    config::duration(text).ok_or("expected a duration like 90s, 30m or 48h")
 }
 
 /// Rehearses, and prints the report. Fails unless the rehearsal has passed.
-pub(super) fn run(args: &ArgMatches) -> Result<(), ConfigError> {
+pub(super) fn run(args: &RehearseArgs) -> Result<(), ConfigError> {
     let cannot_start = |error: io::Error| ConfigError(format!("cannot start: {error}"));
-    let (config, mut faults) = config::load_despite_faults(args, super::variables())?;
+    let (config, mut faults) = args.member.config_despite_faults()?;
     let has_valid_settings = faults.is_empty();
     faults.extend(config.notices.iter().filter(|text| text.contains(config::BESIDE_FILE)).cloned());
-    let credentials = login::read(args).map_err(ConfigError)?;
+    let credentials = args.login.credentials().map_err(ConfigError)?;
     login::ask_password(&credentials).map_err(ConfigError)?;
 
     let screen =
@@ -74,7 +85,7 @@ pub(super) fn run(args: &ArgMatches) -> Result<(), ConfigError> {
             .push("the certificates are checked only with valid settings".to_owned()),
     };
     let temporary = std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty()).map(PathBuf::from);
-    let scratch_parent = args.get_one::<PathBuf>("scratch-dir").cloned().or(temporary);
+    let scratch_parent = args.scratch_dir.clone().or(temporary);
     let signals = count_signals().map_err(cannot_start)?;
     let plan = Plan {
         setup: setup(&config, Arc::new(OsFs)).map_err(cannot_start)?,
@@ -84,7 +95,7 @@ pub(super) fn run(args: &ArgMatches) -> Result<(), ConfigError> {
         credentials,
         // `/tmp` is often in memory.
         scratch_parent: scratch_parent.unwrap_or_else(|| "/var/tmp".into()),
-        duration: args.get_one("duration").copied(),
+        duration: args.duration,
         hash_interval: hash_interval(args),
         signals: &signals,
         check_settings: &check_settings,
@@ -94,7 +105,7 @@ pub(super) fn run(args: &ArgMatches) -> Result<(), ConfigError> {
     rehearsal::run(&plan, &mut report);
 
     screen.write("");
-    let text = match args.get_one::<String>("write-out").is_some_and(|format| format == "json") {
+    let text = match args.write_out == "json" {
         true => serde_json::to_string(&report).expect("a report has only texts and numbers") + "\n",
         false => report.to_string(),
     };
@@ -105,17 +116,16 @@ pub(super) fn run(args: &ArgMatches) -> Result<(), ConfigError> {
     }
 }
 
-fn hash_interval(args: &ArgMatches) -> HashInterval {
-    let interval = *args.get_one("hash-interval").expect("it has a default");
-    match args.value_source("hash-interval") {
-        Some(ValueSource::DefaultValue) => HashInterval::Doubling(interval),
-        _ => HashInterval::Fixed(interval),
+fn hash_interval(args: &RehearseArgs) -> HashInterval {
+    match args.hash_interval {
+        Sourced { value, typed: None } => HashInterval::Doubling(value),
+        Sourced { value, typed: Some(_) } => HashInterval::Fixed(value),
     }
 }
 
-fn endpoints(args: &ArgMatches, config: &Config) -> Vec<String> {
+fn endpoints(args: &RehearseArgs, config: &Config) -> Vec<String> {
     let variable = std::env::var("ETCDCTL_ENDPOINTS").ok().filter(|urls| !urls.is_empty());
-    match args.get_one::<String>("endpoints").or(variable.as_ref()) {
+    match args.endpoints.as_ref().or(variable.as_ref()) {
         Some(urls) => split_endpoints(urls).map(str::to_owned).collect(),
         None => {
             config.member.advertise_client_urls.iter().map(|url| url.as_str().to_owned()).collect()

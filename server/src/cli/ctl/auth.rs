@@ -1,18 +1,19 @@
 //! `auth`, `user` and `role`: turn authentication on and off, and manage users and their permissions.
 
 use bytes::Bytes;
-use clap::ArgMatches;
+use clap::{Args, Subcommand};
 use prost::Message as _;
 use quorate_proto::authpb::permission::Type;
 use quorate_proto::authpb::{Permission, UserAddOptions};
 use quorate_proto::etcdserverpb::{self as pb, ResponseHeader};
 
-use super::args::{is_set, text, words};
 use super::client::Client;
-use super::encode::{Json, quote};
 use super::kv::{NO_END, prefix_range, range_of};
-use super::output::{self, Format, Reply, Text, WITHOUT_FIELDS};
-use super::{Failure, password};
+use crate::cli::common::encode::{Json, quote};
+use crate::cli::common::failure::Failure;
+use crate::cli::common::flags::{ArgForms as _, CommandForms as _, Words};
+use crate::cli::common::output::{self, Format, Reply, Text, WITHOUT_FIELDS};
+use crate::cli::common::password;
 
 const ROOT: &str = "root";
 const NO_ROOT_ROLE: &str = "etcdserver: root user does not have root role";
@@ -29,19 +30,138 @@ macro_rules! send {
     }};
 }
 
-pub(super) async fn auth(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let (command, args) = args.subcommand().expect("clap requires a subcommand");
-    let [] = names(args, &format!("auth {command}"))?;
+/// Turns authentication on and off
+#[derive(Subcommand)]
+pub(super) enum AuthCommand {
+    /// Demands a user for each request. The user root must exist
+    #[command(operands(""))]
+    Enable(Words),
+    /// Allows every client everything
+    #[command(operands(""))]
+    Disable(Words),
+    /// Tells whether authentication is on
+    #[command(operands(""))]
+    Status(Words),
+}
+
+/// Lists and changes users
+#[derive(Subcommand)]
+pub(super) enum UserCommand {
+    Add(AddUserArgs),
+    /// Deletes a user
+    #[command(operands("USER"))]
+    Delete(Words),
+    Get(GetUserArgs),
+    /// Lists the users
+    #[command(operands(""))]
+    List(Words),
+    Passwd(PasswdArgs),
+    /// Grants a role to a user
+    #[command(operands("USER ROLE"))]
+    GrantRole(Words),
+    /// Revokes a role from a user
+    #[command(operands("USER ROLE"))]
+    RevokeRole(Words),
+}
+
+/// Adds a user
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("USER[:PASSWORD]"))]
+pub(super) struct AddUserArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    #[command(flatten)]
+    prompt: PasswordPrompt,
+    /// Password of the new user
+    #[arg(long, text(""))]
+    new_user_password: String,
+    /// Identify the user by its client certificate only
+    #[arg(long, switch())]
+    no_password: bool,
+}
+
+/// Prints the roles of a user
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("USER"))]
+pub(super) struct GetUserArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    /// Print the permissions of each role
+    #[arg(long, switch())]
+    detail: bool,
+}
+
+/// Changes the password of a user
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("USER"))]
+pub(super) struct PasswdArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    #[command(flatten)]
+    prompt: PasswordPrompt,
+}
+
+#[derive(Args)]
+#[group(skip)]
+struct PasswordPrompt {
+    /// If false, read the password once, without a prompt
+    #[arg(long, switch(), default_value = "true")]
+    interactive: bool,
+}
+
+/// Lists and changes roles and their permissions
+#[derive(Subcommand)]
+pub(super) enum RoleCommand {
+    /// Adds a role
+    #[command(operands("ROLE"))]
+    Add(Words),
+    /// Deletes a role, and revokes it from all users
+    #[command(operands("ROLE"))]
+    Delete(Words),
+    /// Prints the permissions of a role
+    #[command(operands("ROLE"))]
+    Get(Words),
+    /// Lists the roles
+    #[command(operands(""))]
+    List(Words),
+    /// Grants access to a key or a range
+    #[command(operands("ROLE read|write|readwrite KEY [RANGE_END]"))]
+    GrantPermission(PermissionArgs),
+    /// Revokes a permission
+    #[command(operands("ROLE KEY [RANGE_END]"))]
+    RevokePermission(PermissionArgs),
+}
+
+#[derive(Args)]
+#[group(skip)]
+pub(super) struct PermissionArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    /// All keys that begin with KEY
+    #[arg(long, switch())]
+    prefix: bool,
+    /// All keys from KEY on
+    #[arg(long, switch())]
+    from_key: bool,
+}
+
+pub(super) async fn auth(client: &Client, command: &AuthCommand) -> Result<(), Failure> {
     match command {
-        "enable" => {
+        AuthCommand::Enable(args) => {
+            let [] = names(&args.words, "auth enable")?;
             enable(client).await?;
             output::write(b"Authentication Enabled\n")
         }
-        "disable" => {
+        AuthCommand::Disable(args) => {
+            let [] = names(&args.words, "auth disable")?;
             send!(client.call_once, auth_disable, pb::AuthDisableRequest {})?;
             output::write(b"Authentication Disabled\n")
         }
-        _ => {
+        AuthCommand::Status(args) => {
+            let [] = names(&args.words, "auth status")?;
             let output = client.options.output.check::<pb::AuthStatusResponse>()?;
             output.print(&send!(client.call, auth_status, pb::AuthStatusRequest {})?)
         }
@@ -63,49 +183,48 @@ async fn enable(client: &Client) -> Result<(), Failure> {
     send!(client.call_once, auth_enable, pb::AuthEnableRequest {}).map(drop)
 }
 
-pub(super) async fn user(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let (command, args) = args.subcommand().expect("clap requires a subcommand");
+pub(super) async fn user(client: &Client, command: &UserCommand) -> Result<(), Failure> {
     let output = client.options.output.check::<Done>()?;
     // As in `etcdctl`, the prompt for a new password precedes the prompt for the login.
-    if !matches!(command, "add" | "passwd") {
+    if !matches!(command, UserCommand::Add(_) | UserCommand::Passwd(_)) {
         client.ask_password()?;
     }
     let (line, header) = match command {
-        "add" => {
+        UserCommand::Add(args) => {
             let request = new_user(args)?;
             client.ask_password()?;
             let line = format!("User {} created", request.name);
             (line, send!(client.call_once, user_add, request)?.header)
         }
-        "passwd" => {
-            let [name] = names(args, "user passwd USER")?;
-            let password = new_password(&name, args)?;
+        UserCommand::Passwd(args) => {
+            let [name] = names(&args.words, "user passwd USER")?;
+            let password = new_password(&name, &args.prompt)?;
             client.ask_password()?;
             let request =
                 pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
             let reply = send!(client.call_once, user_change_password, request)?;
             ("Password updated".to_owned(), reply.header)
         }
-        "delete" => {
-            let [name] = names(args, "user delete USER")?;
+        UserCommand::Delete(args) => {
+            let [name] = names(&args.words, "user delete USER")?;
             let line = format!("User {name} deleted");
             (line, send!(client.call_once, user_delete, pb::AuthUserDeleteRequest { name })?.header)
         }
-        "grant-role" => {
-            let [user, role] = names(args, "user grant-role USER ROLE")?;
+        UserCommand::GrantRole(args) => {
+            let [user, role] = names(&args.words, "user grant-role USER ROLE")?;
             let line = format!("Role {role} is granted to user {user}");
             let request = pb::AuthUserGrantRoleRequest { user, role };
             (line, send!(client.call_once, user_grant_role, request)?.header)
         }
-        "revoke-role" => {
-            let [name, role] = names(args, "user revoke-role USER ROLE")?;
+        UserCommand::RevokeRole(args) => {
+            let [name, role] = names(&args.words, "user revoke-role USER ROLE")?;
             let line = format!("Role {role} is revoked from user {name}");
             let request = pb::AuthUserRevokeRoleRequest { name, role };
             (line, send!(client.call_once, user_revoke_role, request)?.header)
         }
-        "get" => return print_user(client, args).await,
-        _ => {
-            let [] = names(args, "user list")?;
+        UserCommand::Get(args) => return print_user(client, args).await,
+        UserCommand::List(args) => {
+            let [] = names(&args.words, "user list")?;
             let output = output.check::<pb::AuthUserListResponse>()?;
             return output.print(&send!(client.call, user_list, pb::AuthUserListRequest {})?);
         }
@@ -113,31 +232,31 @@ pub(super) async fn user(client: &Client, args: &ArgMatches) -> Result<(), Failu
     output.print(&Done { header, line: line.into() })
 }
 
-fn new_user(args: &ArgMatches) -> Result<pb::AuthUserAddRequest, Failure> {
-    let [word] = names(args, "user add USER[:PASSWORD]")?;
-    let no_password = is_set(args, "no-password");
-    let (name, password) = match (text(args, "new-user-password"), word.split_once(':')) {
+fn new_user(args: &AddUserArgs) -> Result<pb::AuthUserAddRequest, Failure> {
+    let [word] = names(&args.words, "user add USER[:PASSWORD]")?;
+    let no_password = args.no_password;
+    let (name, password) = match (args.new_user_password.as_str(), word.split_once(':')) {
         _ if no_password => (&*word, String::new()),
         ("", Some(("", _))) => {
             return Err(Failure::arguments("the name before the colon is empty"));
         }
         ("", Some((_, ""))) => return Err(Failure::arguments(password::EMPTY)),
         ("", Some((name, password))) => (name, password.to_owned()),
-        ("", None) => (&*word, new_password(&word, args)?),
+        ("", None) => (&*word, new_password(&word, &args.prompt)?),
         (password, _) => (&*word, password.to_owned()),
     };
     let options = Some(UserAddOptions { no_password });
     Ok(pb::AuthUserAddRequest { name: name.to_owned(), password, options, ..Default::default() })
 }
 
-fn new_password(user: &str, args: &ArgMatches) -> Result<String, Failure> {
-    password::ask_new(user, is_set(args, "interactive")).map_err(Failure::arguments)
+fn new_password(user: &str, prompt: &PasswordPrompt) -> Result<String, Failure> {
+    password::ask_new(user, prompt.interactive).map_err(Failure::arguments)
 }
 
-async fn print_user(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let [name] = names(args, "user get USER")?;
+async fn print_user(client: &Client, args: &GetUserArgs) -> Result<(), Failure> {
+    let [name] = names(&args.words, "user get USER")?;
     let reply = send!(client.call, user_get, pb::AuthUserGetRequest { name: name.clone() })?;
-    if !is_set(args, "detail") {
+    if !args.detail {
         return client.options.output.check::<User>()?.print(&User { name, reply });
     }
     output::write(format!("User: {name}\n").as_bytes())?;
@@ -148,38 +267,36 @@ async fn print_user(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) async fn role(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let (command, args) = args.subcommand().expect("clap requires a subcommand");
+pub(super) async fn role(client: &Client, command: &RoleCommand) -> Result<(), Failure> {
     let output = client.options.output.check::<Done>()?;
     let (line, header) = match command {
-        "add" => {
-            let [name] = names(args, "role add ROLE")?;
+        RoleCommand::Add(args) => {
+            let [name] = names(&args.words, "role add ROLE")?;
             let line = format!("Role {name} created");
             (line, send!(client.call_once, role_add, pb::AuthRoleAddRequest { name })?.header)
         }
-        "delete" => {
-            let [role] = names(args, "role delete ROLE")?;
+        RoleCommand::Delete(args) => {
+            let [role] = names(&args.words, "role delete ROLE")?;
             let line = format!("Role {role} deleted");
             (line, send!(client.call_once, role_delete, pb::AuthRoleDeleteRequest { role })?.header)
         }
-        "grant-permission" => return output.print(&grant(client, args).await?),
-        "revoke-permission" => return output.print(&revoke(client, args).await?),
-        "get" => {
-            let [name] = names(args, "role get ROLE")?;
+        RoleCommand::GrantPermission(args) => return output.print(&grant(client, args).await?),
+        RoleCommand::RevokePermission(args) => return output.print(&revoke(client, args).await?),
+        RoleCommand::Get(args) => {
+            let [name] = names(&args.words, "role get ROLE")?;
             return print_role(client, name).await;
         }
-        _ => {
-            let [] = names(args, "role list")?;
+        RoleCommand::List(args) => {
+            let [] = names(&args.words, "role list")?;
             return output.print(&send!(client.call, role_list, pb::AuthRoleListRequest {})?);
         }
     };
     output.print(&Done { header, line: line.into() })
 }
 
-async fn grant(client: &Client, args: &ArgMatches) -> Result<Done, Failure> {
+async fn grant(client: &Client, args: &PermissionArgs) -> Result<Done, Failure> {
     let misuse = || usage("role grant-permission ROLE read|write|readwrite KEY [RANGE_END]");
-    let words = words(args);
-    let [role, access, key, end @ ..] = &words[..] else { return Err(misuse()) };
+    let [role, access, key, end @ ..] = &args.words[..] else { return Err(misuse()) };
     let access = Type::from_str_name(&name(access)?.to_uppercase()).ok_or_else(misuse)?;
     let (key, range_end) = permission_range(args, key, end.first())?;
     let perm = Some(Permission { perm_type: access.into(), key, range_end });
@@ -188,9 +305,8 @@ async fn grant(client: &Client, args: &ArgMatches) -> Result<Done, Failure> {
     Ok(Done { header: send!(client.call_once, role_grant_permission, request)?.header, line })
 }
 
-async fn revoke(client: &Client, args: &ArgMatches) -> Result<Done, Failure> {
-    let words = words(args);
-    let [role, start, end @ ..] = &words[..] else {
+async fn revoke(client: &Client, args: &PermissionArgs) -> Result<Done, Failure> {
+    let [role, start, end @ ..] = &args.words[..] else {
         return Err(usage("role revoke-permission ROLE KEY [RANGE_END]"));
     };
     let (key, range_end) = permission_range(args, start, end.first())?;
@@ -202,12 +318,13 @@ async fn revoke(client: &Client, args: &ArgMatches) -> Result<Done, Failure> {
 }
 
 fn permission_range(
-    args: &ArgMatches,
+    args: &PermissionArgs,
     key: &Bytes,
     end: Option<&Bytes>,
 ) -> Result<(Bytes, Bytes), Failure> {
     // `etcdctl` ignores the end after an empty key. The same script must not grant more here.
-    let (key, end) = range_of(args, key.clone(), end.filter(|_| !key.is_empty()).cloned())?;
+    let end = end.filter(|_| !key.is_empty()).cloned();
+    let (key, end) = range_of(key.clone(), end, args.prefix, args.from_key)?;
     Ok((if key.is_empty() { NO_END } else { key }, end))
 }
 
@@ -217,8 +334,8 @@ async fn print_role(client: &Client, name: String) -> Result<(), Failure> {
 }
 
 /// Returns the arguments of a command that takes exactly `N` names.
-fn names<const N: usize>(args: &ArgMatches, form: &str) -> Result<[String; N], Failure> {
-    let names = words(args).iter().map(name).collect::<Result<Vec<_>, _>>()?;
+fn names<const N: usize>(words: &[Bytes], form: &str) -> Result<[String; N], Failure> {
+    let names = words.iter().map(name).collect::<Result<Vec<_>, _>>()?;
     names.try_into().map_err(|_| usage(form))
 }
 

@@ -3,8 +3,9 @@
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-use super::args::Options;
-use super::{Failure, login};
+use super::options::Options;
+use crate::cli::common::failure::Failure;
+use crate::cli::common::login;
 use crate::tools::client::{CallError, CallFault, DialOptions, FailoverClient, UNLIMITED};
 pub(super) use crate::tools::client::{Connection, RETRY_INTERVAL, is_lost};
 

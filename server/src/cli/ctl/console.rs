@@ -1,6 +1,5 @@
 //! `quorate console`: reads the flags of `ctl`, starts the [`Console`], and prints its address.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,63 +7,52 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command as Program, Stdio};
 use std::time::Duration;
 
-use clap::parser::ValueSource;
-use clap::{ArgMatches, Command};
-use quorate_proto::shell::shell_word;
+use clap::{Args, Command, FromArgMatches as _};
 use tempfile::NamedTempFile;
 
-use super::args::{self, flag, is_set, string, text, time, warn};
 use super::client::Client;
-use super::{Failure, login, output, password, say};
+use super::options::{self, CommandLine, Options};
+use crate::cli::common::failure::{Failure, say, warn};
+use crate::cli::common::flags::{ArgForms as _, duration};
+use crate::cli::common::{output, password};
 use crate::platform;
 use crate::server::StopSignals;
 use crate::tools::console::Console;
 
 pub(in crate::cli) const NAME: &str = "console";
 pub(super) const PROGRAM: &str = "quorate console";
-/// The console accepts these flags without effect, because their variables may be set for `ctl`.
-const OUTPUT_FLAGS: [&str; 2] = ["write-out", "hex"];
-/// The commands that the pages offer repeat these flags. They lead to the cluster, and have no secret.
-const REPEATED_FLAGS: [&str; 6] =
-    ["endpoints", "cacert", "cert", "key", "insecure-transport", "insecure-skip-tls-verify"];
+
+#[derive(Args)]
+#[group(skip)]
+struct ConsoleArgs {
+    /// Loopback address of the page; port 0 is any free port
+    #[arg(long, text("127.0.0.1:0"), value_name = "HOST:PORT")]
+    listen: String,
+    /// Open the page in the browser
+    #[arg(long, switch())]
+    open: bool,
+    /// Exit once standard input ends or is silent for this time; for a remote start
+    #[arg(long, time("0"), value_parser = duration)]
+    exit_without_input: Duration,
+}
 
 pub(in crate::cli) fn command(name: &'static str) -> Command {
-    let shared = args::globals().into_iter().map(|arg| {
-        let is_hidden = arg.is_hide_set() || OUTPUT_FLAGS.contains(&arg.get_id().as_str());
-        arg.global(false).hide(is_hidden).help_heading("Options of the connection, as for ctl")
-    });
-    Command::new(name)
+    options::add_for_console(ConsoleArgs::augment_args(Command::new(name)))
         .about("Shows a cluster in the browser: members, space, load and keys")
         .after_help("The ETCDCTL_* variables and QUORATE_CLIENT_DIR work as for `quorate ctl`.")
         .args_override_self(true)
         .max_term_width(100)
-        .args([
-            string(
-                "listen",
-                "127.0.0.1:0",
-                "Loopback address of the page; port 0 is any free port",
-            )
-            .value_name("HOST:PORT"),
-            flag("open", "Open the page in the browser"),
-            time(
-                "exit-without-input",
-                "0",
-                "Exit once standard input ends or is silent for this time; for a remote start",
-            ),
-        ])
-        .args(shared)
 }
 
-pub(super) async fn run(
-    args: Vec<OsString>,
-    variables: &BTreeMap<String, String>,
-) -> Result<(), Failure> {
+pub(super) async fn run(words: Vec<OsString>) -> Result<(), Failure> {
     let failure = |reason: String| Failure::new(Failure::ERROR, reason);
-    let (args, options) = args::parse(PROGRAM, command, args, variables)?;
-    let address = loopback_address(text(&args, "listen"))?;
+    let line = CommandLine::parse(PROGRAM, command, words)?;
+    let args = ConsoleArgs::from_arg_matches(&line.matches)?;
+    let options = line.options(false)?;
+    let address = loopback_address(&args.listen)?;
 
     // A mistake in the flags ends the command. A cluster that is down does not.
-    let dial = Client::new(options)?.options.dial;
+    let Options { dial, assignments, .. } = Client::new(options)?.options;
     for endpoint in &dial.endpoints {
         dial.credentials.connector(endpoint).map_err(Failure::arguments)?;
     }
@@ -74,40 +62,21 @@ pub(super) async fn run(
 
     let mut stop =
         StopSignals::new().map_err(|error| failure(format!("cannot wait for signals: {error}")))?;
-    let assignments = typed_connection(&args, variables);
     let console = Console::bind(address, dial, assignments).await.map_err(|error| {
         failure(format!("cannot listen on {address}: {error}; choose another port with --listen"))
     })?;
     output::write(format!("{}\n", console.url()).as_bytes())?;
     say("The console runs until Ctrl-C. Its address works like a password, so keep it private.");
 
-    let opened = is_set(&args, "open").then(|| open_browser(&console.url()));
+    let opened = args.open.then(|| open_browser(&console.url()));
     if let Some(Err(error)) = &opened {
         warn(&format!("cannot start {}: {error}; open the address yourself", platform::OPENER));
     }
     tokio::select! {
         () = stop.received() => Ok(()),
-        () = input_ends(*args::get(&args, "exit-without-input")) => Ok(()),
+        () = input_ends(args.exit_without_input) => Ok(()),
         never = console.serve() => match never {},
     }
-}
-
-/// Returns the connection flags that the user has typed, as shell assignments of their variables.
-///
-/// Without them, a command from a page would go to the default endpoint, which may be another cluster. They are no
-/// flags, because `ctl` refuses a flag if the user's shell also exports its variable.
-fn typed_connection(args: &ArgMatches, exported: &BTreeMap<String, String>) -> String {
-    let assignment = |flag: &str| {
-        let variable = login::variable(flag);
-        // `args` also has the exported variables as flags.
-        let is_given = args.value_source(flag) == Some(ValueSource::CommandLine);
-        if !is_given || exported.contains_key(&variable) {
-            return None;
-        }
-        let values = Vec::from_iter(args.get_raw(flag)?.map(|value| value.as_encoded_bytes()));
-        Some(format!("{variable}={} ", shell_word(&values.join(&b','))?))
-    };
-    REPEATED_FLAGS.into_iter().filter_map(assignment).collect()
 }
 
 /// Returns once standard input has ended, or has been silent for `limit`. A limit of zero waits forever.

@@ -6,38 +6,105 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
+use std::time::Duration;
 
-use clap::{ArgMatches, Command};
+use bytes::Bytes;
+use clap::{Args, CommandFactory as _, Parser, Subcommand};
 
-use super::args::{self, text, with_words};
-use super::encode::Json;
-use super::output::{Format, Output, REPORT_FORMATS, Reply, Table, Text};
-use super::{Failure, print_version};
-use crate::cli::{parse_args, snapshot};
-use crate::config::{self, Config};
-use crate::tools::backup::location::{Location, Summary};
+use super::options::commands_first;
+use crate::cli::common::failure::Failure;
+use crate::cli::common::flags::{ArgForms as _, CommandForms as _, Unsupported, Words, duration};
+use crate::cli::common::member_flags::MemberFlags;
+use crate::cli::common::output::{self, Output};
+use crate::cli::common::status::Status;
+use crate::cli::snapshot::keys::{self, KeyFile};
+use crate::cli::snapshot::{self, RestoreFlags};
+use crate::config::Config;
+use crate::etcd_version::ETCD_VERSION;
+use crate::tools::backup::commands::error::SnapshotError;
+use crate::tools::backup::location::Location;
 
 pub(super) const NAME: &str = "etcdutl";
 
-/// The commands that work on etcd's database file, each with the way to the same result.
-const MISSING: [(&str, &str); 3] = [
-    ("defrag", "start the member, and run `etcdctl defrag`"),
-    ("hashkv", "start the member, and run `etcdctl endpoint hashkv`"),
-    (
-        "migrate",
-        "a Quorate data directory has no storage version of etcd; for an older etcd, use `quorate snapshot save --etcd-version`",
-    ),
-];
+#[derive(Parser)]
+#[group(skip)]
+#[command(name = NAME, args_override_self = true, infer_subcommands = true)]
+#[command(about = "Checks and restores snapshots, with the commands of etcdutl")]
+struct EtcdutlArgs {
+    /// Output format: simple, json, fields or table
+    #[arg(long, short, text("simple"), value_name = "FORMAT", global = true)]
+    write_out: String,
+    // No command waits for a lock.
+    #[arg(long, time("10s"), value_parser = duration, help = "", global = true, hide = true)]
+    timeout: Duration,
+    #[command(subcommand)]
+    command: EtcdutlCommand,
+}
 
-/// The flags of a member that a restore takes.
-const MEMBER_FLAGS: [(&str, &str); 6] = [
-    ("name", "Name of this member"),
-    ("data-dir", "Directory to create"),
-    ("wal-dir", "Separate directory for the WAL"),
-    ("initial-cluster", "Members of the new cluster, as name=URL,name=URL"),
-    ("initial-cluster-token", "Distinguishes clusters whose members have the same URLs"),
-    ("initial-advertise-peer-urls", "URLs at which other members reach this member"),
-];
+#[derive(Subcommand)]
+enum EtcdutlCommand {
+    /// Reads snapshots
+    #[command(subcommand)]
+    Snapshot(FileCommand),
+    /// Prints the version
+    #[command(operands(""))]
+    Version(Words),
+    // These commands work on etcd's database file.
+    Defrag(Unsupported),
+    Hashkv(Unsupported),
+    Migrate(Unsupported),
+}
+
+/// The snapshot commands that read only a file.
+#[derive(Subcommand)]
+pub(super) enum FileCommand {
+    Restore(Box<RestoreArgs>),
+    Status(StatusArgs),
+}
+
+/// Creates the data directory of a member
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("FILE"))]
+#[command(after_help = "Example:\n  quorate ctl snapshot restore saved.db --data-dir restored")]
+pub(super) struct RestoreArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    /// Name of this member
+    #[arg(long, text(""))]
+    name: String,
+    /// Directory to create
+    #[arg(long, text(""))]
+    data_dir: String,
+    /// Separate directory for the WAL
+    #[arg(long, text(""))]
+    wal_dir: String,
+    /// Members of the new cluster, as name=URL,name=URL
+    #[arg(long, text(""))]
+    initial_cluster: String,
+    /// Distinguishes clusters whose members have the same URLs
+    #[arg(long, text(""))]
+    initial_cluster_token: String,
+    /// URLs at which other members reach this member
+    #[arg(long, text(""))]
+    initial_advertise_peer_urls: String,
+    #[command(flatten)]
+    restore: RestoreFlags,
+    #[arg(long, value_name = "FILE", help = keys::HELP)]
+    backup_key_file: Option<KeyFile>,
+}
+
+/// Prints hash, revision, keys and size
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("FILE"))]
+#[command(after_help = "Example:\n  quorate ctl snapshot status saved.db -w table")]
+pub(super) struct StatusArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    #[arg(long, value_name = "FILE", help = keys::HELP)]
+    backup_key_file: Option<KeyFile>,
+}
 
 /// The columns of `snapshot status`. Scripts read them by their position.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,70 +114,55 @@ pub(super) enum Columns {
     OfEtcdctl,
 }
 
-/// Returns the commands of [`run_snapshot`].
-pub(super) fn snapshot_commands() -> [Command; 2] {
-    let restore = with_words("restore", "FILE", "Creates the data directory of a member")
-        .after_help("Example:\n  quorate ctl snapshot restore saved.db --data-dir restored")
-        .args(MEMBER_FLAGS.map(|(name, help)| args::string(name, "", help)))
-        .args(snapshot::restore_args())
-        .arg(snapshot::keys::file_arg());
-    let status = with_words("status", "FILE", "Prints hash, revision, keys and size")
-        .after_help("Example:\n  quorate ctl snapshot status saved.db -w table")
-        .arg(snapshot::keys::file_arg());
-    [restore, status]
-}
-
-fn command() -> Command {
-    Command::new(NAME)
-        .about("Checks and restores snapshots, with the commands of etcdutl")
-        .args_override_self(true)
-        .infer_subcommands(true)
-        .subcommand_required(true)
-        .arg_required_else_help(true)
-        .arg(write_out().global(true))
-        // No command waits for a lock.
-        .arg(args::time("timeout", "10s", "").global(true).hide(true))
-        .subcommand(args::group("snapshot", "Reads snapshots").subcommands(snapshot_commands()))
-        .subcommand(with_words("version", "", "Prints the version"))
-        .subcommands(MISSING.map(|(name, _)| args::missing(name)))
-}
-
-pub(in crate::cli) fn write_out() -> clap::Arg {
-    let help = "Output format: simple, json, fields or table";
-    args::string("write-out", "simple", help).short('w').value_name("FORMAT")
-}
-
 pub(super) async fn run(args: Vec<OsString>) -> Result<(), Failure> {
-    let matches = command().try_get_matches_from(args::commands_first(&command(), args))?;
-    let (name, args) = matches.subcommand().expect("clap requires a subcommand");
-    if let Some((_, remedy)) = MISSING.iter().find(|(missing, _)| *missing == name) {
-        return Err(Failure::new(Failure::FEATURE, format!("{name} is not supported: {remedy}")));
-    }
-    let Some((name, args)) = args.subcommand() else { return print_version(NAME) };
-    run_snapshot(name, args, Columns::OfEtcdutl).await
+    let args = EtcdutlArgs::try_parse_from(commands_first(&EtcdutlArgs::command(), args))?;
+    let (name, remedy) = match &args.command {
+        EtcdutlCommand::Snapshot(command) => {
+            return run_snapshot(command, &args.write_out, Columns::OfEtcdutl).await;
+        }
+        EtcdutlCommand::Version(_) => return print_version(NAME),
+        EtcdutlCommand::Defrag(_) => ("defrag", "start the member, and run `etcdctl defrag`"),
+        EtcdutlCommand::Hashkv(_) => {
+            ("hashkv", "start the member, and run `etcdctl endpoint hashkv`")
+        }
+        EtcdutlCommand::Migrate(_) => (
+            "migrate",
+            "a Quorate data directory has no storage version of etcd; for an older etcd, use `quorate snapshot save --etcd-version`",
+        ),
+    };
+    Err(Failure::new(Failure::FEATURE, format!("{name} is not supported: {remedy}")))
 }
 
+pub(super) fn print_version(tool: &str) -> Result<(), Failure> {
+    let (api, _) = ETCD_VERSION.rsplit_once('.').expect("a version has three numbers");
+    output::write(format!("{tool} version: {ETCD_VERSION}\nAPI version: {api}\n").as_bytes())
+}
+
+/// `format` is the value of `--write-out`.
 pub(super) async fn run_snapshot(
-    name: &str,
-    args: &ArgMatches,
+    command: &FileCommand,
+    format: &str,
     columns: Columns,
 ) -> Result<(), Failure> {
-    let [file] = &args::words(args)[..] else {
-        return Err(Failure::arguments(format!("snapshot {name} needs exactly one file")));
-    };
-    let path = Path::new(OsStr::from_bytes(file));
-    match name {
-        "status" => {
-            let place = local_file(path)?;
-            let keyring = snapshot::keys::given(args).map_err(failure)?;
-            let output = Output::named(text(args, "write-out"))?.check::<Status>()?;
+    match command {
+        FileCommand::Status(args) => {
+            let place = local_file(only_path(&args.words, "status")?)?;
+            let keyring = keys::given(args.backup_key_file.as_ref()).map_err(failure)?;
+            let output = Output::named(format)?.check::<Status>()?;
             let (summary, version) = snapshot::inspect(&place, &keyring).await.map_err(failure)?;
             output.print(&Status {
                 summary,
                 version: (columns == Columns::OfEtcdutl).then_some(version),
             })
         }
-        _ => restore(path, args).await,
+        FileCommand::Restore(args) => restore(only_path(&args.words, "restore")?, args).await,
+    }
+}
+
+fn only_path<'a>(words: &'a [Bytes], name: &str) -> Result<&'a Path, Failure> {
+    match words {
+        [file] => Ok(Path::new(OsStr::from_bytes(file))),
+        _ => Err(Failure::arguments(format!("snapshot {name} needs exactly one file"))),
     }
 }
 
@@ -119,90 +171,40 @@ fn local_file(path: &Path) -> Result<Location, Failure> {
     Ok(Location::File(path.to_owned()))
 }
 
-/// Returns the function that prints the summary and the storage version of a snapshot.
-pub(in crate::cli) fn status_printer(
-    format: &str,
-) -> Result<impl FnOnce((Summary, String)) -> Result<(), Failure> + use<>, Failure> {
-    let output = Output::named(format)?.check::<Status>()?;
-    Ok(move |(summary, version)| output.print(&Status { summary, version: Some(version) }))
-}
-
-async fn restore(path: &Path, args: &ArgMatches) -> Result<(), Failure> {
+async fn restore(path: &Path, args: &RestoreArgs) -> Result<(), Failure> {
     let config = member_config(args);
-    let typed = OsStr::new(text(args, "data-dir"));
+    let typed = OsStr::new(&args.data_dir);
     snapshot::announce(config.as_ref().ok(), Some(typed)).map_err(failure)?;
     // A refusal must come after the announcement, which keeps the member from starting empty.
     let place = local_file(path)?;
-    snapshot::restore_with(&place, &mut config?, args).await.map_err(failure)
+    let key_file = args.backup_key_file.as_ref();
+    snapshot::restore_with(&place, &mut config?, &args.restore, key_file).await.map_err(failure)
 }
 
-fn member_config(args: &ArgMatches) -> Result<Config, Failure> {
+fn member_config(args: &RestoreArgs) -> Result<Config, Failure> {
     // A member would form a cluster alone. After a restore on three hosts, that would give three clusters.
-    let is_default = |flag, default| ["", default].contains(&text(args, flag));
-    if is_default("initial-cluster", "default=http://localhost:2380")
-        && !(is_default("name", "default")
-            && is_default("initial-advertise-peer-urls", "http://localhost:2380"))
+    let is_default = |value: &str, default: &str| value.is_empty() || value == default;
+    if is_default(&args.initial_cluster, "default=http://localhost:2380")
+        && !(is_default(&args.name, "default")
+            && is_default(&args.initial_advertise_peer_urls, "http://localhost:2380"))
     {
         let reason =
             "--initial-cluster does not list this member; give all members as name=URL,name=URL";
         return Err(Failure::new(Failure::ERROR, reason));
     }
-    let given = MEMBER_FLAGS.iter().filter(|(name, _)| !text(args, name).is_empty());
-    let given = given.map(|(name, _)| format!("--{name}={}", text(args, name)).into());
-    let member = parse_args(std::iter::once(NAME.into()).chain(given))?;
+    let mut given: Vec<(&str, &str)> = vec![
+        ("name", &args.name),
+        ("data-dir", &args.data_dir),
+        ("wal-dir", &args.wal_dir),
+        ("initial-cluster", &args.initial_cluster),
+        ("initial-cluster-token", &args.initial_cluster_token),
+        ("initial-advertise-peer-urls", &args.initial_advertise_peer_urls),
+    ];
+    given.retain(|(_, value)| !value.is_empty());
     // Runbooks load the member's `ETCD_*` variables and pass them as flags, so the variables must not count.
-    config::load(&member, []).map_err(failure)
+    MemberFlags::parse(&given)?.config_without_variables().map_err(failure)
 }
 
-fn failure(error: impl Into<snapshot::SnapshotError>) -> Failure {
+fn failure(error: impl Into<SnapshotError>) -> Failure {
     Failure::new(Failure::ERROR, error.into().to_string())
-}
-
-struct Status {
-    summary: Summary,
-    /// Empty in a snapshot of etcd 3.5. `None` leaves the column out.
-    version: Option<String>,
-}
-
-impl Reply for Status {
-    const FORMATS: &'static [Format] = REPORT_FORMATS;
-
-    fn simple(&self, text: &mut Text) {
-        text.line(self.table().rows.concat().join(", "));
-    }
-
-    fn json(&self, _: bool) -> Json {
-        let Summary { hash, revision, keys, size_bytes } = self.summary;
-        let mut fields = vec![
-            ("hash", u64::from(hash).into()),
-            ("revision", revision.into()),
-            ("totalKey", keys.into()),
-            ("totalSize", size_bytes.into()),
-        ];
-        fields.extend(self.version.as_ref().map(|version| ("version", version.into())));
-        Json::Object(fields)
-    }
-
-    fn fields(&self, text: &mut Text) {
-        text.field("Hash", self.summary.hash);
-        text.field("Revision", self.summary.revision);
-        text.field("Keys", self.summary.keys);
-        text.field("Size", self.summary.size_bytes);
-        if let Some(version) = &self.version {
-            text.field("Version", version);
-        }
-    }
-
-    fn table(&self) -> Table {
-        let Summary { hash, revision, keys, size_bytes } = self.summary;
-        let mut row = vec![
-            format!("{hash:x}"),
-            revision.to_string(),
-            keys.to_string(),
-            snapshot::size(size_bytes),
-        ];
-        row.extend(self.version.clone());
-        let header: &[&str] = &["hash", "revision", "total keys", "total size", "version"];
-        Table { header: &header[..row.len()], rows: vec![row] }
-    }
 }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use clap::ArgMatches;
+use bytes::Bytes;
+use clap::{Args, Subcommand};
 use prost::Message as _;
 use quorate_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -12,21 +13,59 @@ use quorate_proto::etcdserverpb::{
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Response, Status};
 
-use super::args::{is_set, words};
 use super::client::{Client, Connection};
-use super::encode::Json;
-use super::output::{self, Format, Reply, Text};
-use super::{Failure, hex_id};
+use crate::cli::common::encode::Json;
+use crate::cli::common::failure::Failure;
+use crate::cli::common::flags::{ArgForms as _, CommandForms as _, Words, hex_id};
+use crate::cli::common::output::{self, Format, Reply, Text};
 
 /// The shortest time between two renewals.
 const RENEWAL_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let (name, args) = args.subcommand().expect("clap requires a subcommand");
-    let words = words(args);
+/// Creates, renews and revokes leases
+#[derive(Subcommand)]
+pub(super) enum LeaseCommand {
+    /// Creates a lease that expires after TTL seconds
+    #[command(operands("TTL"))]
+    Grant(Words),
+    /// Ends a lease, and deletes its keys
+    #[command(operands("LEASE"))]
+    Revoke(Words),
+    Timetolive(TimeToLiveArgs),
+    /// Lists all leases
+    #[command(operands(""))]
+    List(Words),
+    KeepAlive(KeepAliveArgs),
+}
+
+/// Prints the remaining time of a lease
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("LEASE"))]
+pub(super) struct TimeToLiveArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    /// Print the keys of the lease
+    #[arg(long, switch())]
+    keys: bool,
+}
+
+/// Renews a lease until Ctrl-C
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("LEASE"))]
+pub(super) struct KeepAliveArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    /// Renew it once
+    #[arg(long, switch())]
+    once: bool,
+}
+
+pub(super) async fn run(client: &Client, command: &LeaseCommand) -> Result<(), Failure> {
     let output = client.options.output;
-    let id = || {
-        let id = match &words[..] {
+    let id = |name: &str, words: &[Bytes]| {
+        let id = match words {
             [id] => hex_id(id).and_then(|id| i64::try_from(id).ok()),
             _ => None,
         };
@@ -34,8 +73,8 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
             Failure::arguments(format!("lease {name} needs the hexadecimal ID of a lease"))
         })
     };
-    match name {
-        "grant" => {
+    match command {
+        LeaseCommand::Grant(Words { words }) => {
             let output = output.check::<LeaseGrantResponse>()?;
             let seconds = match &words[..] {
                 [ttl] => std::str::from_utf8(ttl).ok().and_then(|ttl| ttl.parse().ok()),
@@ -45,21 +84,24 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
                 seconds.ok_or_else(|| Failure::arguments("lease grant needs a time in seconds"))?;
             output.print(&grant(client, seconds).await?)
         }
-        "revoke" => {
+        LeaseCommand::Revoke(args) => {
             let output = output.check::<Revoked>()?;
-            let id = id()?;
+            let id = id("revoke", &args.words)?;
             output.print(&Revoked { id, reply: revoke(client, id).await? })
         }
-        "timetolive" => {
+        LeaseCommand::Timetolive(args) => {
             let output = output.check::<Lifetime>()?;
-            let request = LeaseTimeToLiveRequest { id: id()?, keys: is_set(args, "keys") };
+            let request =
+                LeaseTimeToLiveRequest { id: id("timetolive", &args.words)?, keys: args.keys };
             let call = async |member: Connection| member.lease().lease_time_to_live(request).await;
             let reply = client.call("lease timetolive", call).await;
             let reply = reply.map_err(|failure| failure.with_code(Failure::CONNECTION))?;
             output.print(&Lifetime { reply, has_keys: request.keys })
         }
-        "keep-alive" => keep_alive(client, id()?, is_set(args, "once")).await,
-        _ => {
+        LeaseCommand::KeepAlive(args) => {
+            keep_alive(client, id("keep-alive", &args.words)?, args.once).await
+        }
+        LeaseCommand::List(_) => {
             let output = output.check::<LeaseLeasesResponse>()?;
             let call =
                 async |member: Connection| member.lease().lease_leases(LeaseLeasesRequest {}).await;

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use clap::ArgMatches;
-use clap::parser::ValueSource;
+use bytes::Bytes;
+use clap::{Args, Subcommand};
 use prost::Message as _;
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::{
@@ -15,47 +15,129 @@ use quorate_proto::etcdserverpb::{
 };
 use tokio::task::JoinHandle;
 
-use super::args::{integer, is_set, words};
 use super::client::{Client, Connection};
-use super::encode::{Json, duration};
-use super::output::{self, Format, REPORT_FORMATS, Reply, Table, Text};
-use super::{Failure, kv, member, say};
+use super::{kv, member};
+use crate::cli::common::encode::{Json, duration};
+use crate::cli::common::failure::{Failure, say};
+use crate::cli::common::flags::{ArgForms as _, CommandForms as _, Words};
+use crate::cli::common::output::{self, Format, REPORT_FORMATS, Reply, Table, Text};
 use crate::cli::snapshot;
 use crate::storage::recovery::Progress;
+use crate::text::size;
+use crate::tools::backup::commands::error::SnapshotError;
 use crate::tools::client::AWAITS_QUORUM;
 
 /// The time for asking an unhealthy member why it waits. A starting member responds from memory.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 const REASON_BYTES_MAX: u64 = 16 << 10;
 
+/// Checks the members one by one
+#[derive(Args)]
+#[group(skip)]
+pub(super) struct EndpointArgs {
+    #[command(flatten)]
+    scope: Scope,
+    #[command(subcommand)]
+    command: EndpointCommand,
+}
+
+#[derive(Subcommand)]
+enum EndpointCommand {
+    /// Tells whether each member serves requests
+    #[command(operands(""))]
+    Health(Words),
+    /// Prints version, size, leader and raft index of each member
+    #[command(operands(""))]
+    Status(Words),
+    Hashkv(HashArgs),
+}
+
+/// Prints a hash over all keys of each member
+#[derive(Args)]
+#[group(skip)]
+#[command(operands(""))]
+struct HashArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    /// Hash the keys up to this revision
+    #[arg(long, revision())]
+    rev: i64,
+}
+
+/// The arguments of `defrag` and `quotas`.
+#[derive(Args)]
+#[group(skip)]
+#[command(operands(""))]
+pub(super) struct EachEndpointArgs {
+    #[arg(words())]
+    pub(super) words: Vec<Bytes>,
+    #[command(flatten)]
+    pub(super) scope: Scope,
+}
+
+#[derive(Args)]
+#[group(skip)]
+pub(super) struct Scope {
+    /// Ask all members of the cluster, not only the given endpoints
+    #[arg(long, switch(), global = true)]
+    cluster: bool,
+}
+
+/// Lists and disarms alarms
+#[derive(Subcommand)]
+pub(super) enum AlarmCommand {
+    /// Lists the alarms
+    #[command(operands(""))]
+    List(Words),
+    /// Disarms all alarms
+    #[command(operands(""))]
+    Disarm(Words),
+}
+
+/// Saves all keys and leases to a file
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("FILE"))]
+#[command(
+    after_help = "Example:\n  quorate ctl snapshot save saved.db --endpoints http://10.0.0.1:2379"
+)]
+pub(super) struct SaveArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    #[command(flatten)]
+    flags: snapshot::SaveFileFlags,
+}
+
 /// Returns the given endpoints, or with `--cluster` those of all members.
-async fn endpoints(client: &Client, args: &ArgMatches) -> Result<Vec<String>, Failure> {
-    if !is_set(args, "cluster") {
+async fn endpoints(client: &Client, scope: &Scope) -> Result<Vec<String>, Failure> {
+    if !scope.cluster {
         return Ok(client.options.dial.endpoints.clone());
     }
     let members = member::list(client, true).await?.members;
     Ok(members.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 
-pub(super) async fn endpoint(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let (name, args) = args.subcommand().expect("clap requires a subcommand");
+pub(super) async fn endpoint(
+    client: &Client,
+    EndpointArgs { scope, command }: &EndpointArgs,
+) -> Result<(), Failure> {
     let output = client.options.output;
-    match name {
-        "health" => health(client, args).await,
-        "status" => {
+    match command {
+        EndpointCommand::Health(_) => health(client, scope).await,
+        EndpointCommand::Status(_) => {
             let output = output.check::<Answers<StatusResponse>>()?;
             let call =
                 async |member: Connection| member.maintenance().status(StatusRequest {}).await;
-            let (answers, failed) = ask_each(client, args, "status", call).await?;
+            let (answers, failed) = ask_each(client, scope, "status", call).await?;
             output.print(&answers)?;
             warn_of_other_clusters(answers.0.iter().map(|(url, status)| (url, status.header)));
             failed.map_or(Ok(()), Err)
         }
-        _ => {
+        EndpointCommand::Hashkv(args) => {
             let output = output.check::<Answers<HashKvResponse>>()?;
-            let request = HashKvRequest { revision: integer(args, "rev") };
+            let request = HashKvRequest { revision: args.rev };
             let call = async |member: Connection| member.maintenance().hash_kv(request).await;
-            let (answers, failed) = ask_each(client, args, "hashkv", call).await?;
+            let (answers, failed) = ask_each(client, scope, "hashkv", call).await?;
             output.print(&answers)?;
             warn_of_other_clusters(answers.0.iter().map(|(url, hash)| (url, hash.header)));
             failed.map_or(Ok(()), Err)
@@ -90,12 +172,12 @@ pub(super) struct Answers<T>(pub(super) Vec<(String, T)>);
 /// Asks each endpoint. Returns the answers, and a failure if there are fewer than endpoints.
 pub(super) async fn ask_each<T>(
     client: &Client,
-    args: &ArgMatches,
+    scope: &Scope,
     action: &str,
     call: impl AsyncFn(Connection) -> Result<tonic::Response<T>, tonic::Status>,
 ) -> Result<(Answers<T>, Option<Failure>), Failure> {
     let (mut answers, mut failed) = (Vec::new(), None);
-    for endpoint in endpoints(client, args).await? {
+    for endpoint in endpoints(client, scope).await? {
         match client.of_endpoint(&endpoint).call(action, &call).await {
             Ok(answer) => answers.push((endpoint, answer)),
             Err(failure) => {
@@ -115,12 +197,12 @@ struct Health {
     header: Option<ResponseHeader>,
 }
 
-async fn health(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
+async fn health(client: &Client, scope: &Scope) -> Result<(), Failure> {
     let output = client.options.output.check::<Vec<Health>>()?;
     // All at once, because an endpoint that is down takes the whole time limit.
     let check =
         |endpoint: String| tokio::task::spawn_local(check(client.of_endpoint(&endpoint), endpoint));
-    let listed = endpoints(client, args).await;
+    let listed = endpoints(client, scope).await;
     if listed.is_err() {
         for endpoint in &client.options.dial.endpoints {
             if let Some(reason) = wait_reason(client, endpoint).await {
@@ -193,14 +275,17 @@ async fn alarms(client: &Client) -> Result<AlarmResponse, Failure> {
     client.call("alarm list", async |member| member.maintenance().alarm(request).await).await
 }
 
-pub(super) async fn alarm(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let (name, args) = args.subcommand().expect("clap requires a subcommand");
-    if !words(args).is_empty() {
+pub(super) async fn alarm(client: &Client, command: &AlarmCommand) -> Result<(), Failure> {
+    let (name, args) = match command {
+        AlarmCommand::List(args) => ("list", args),
+        AlarmCommand::Disarm(args) => ("disarm", args),
+    };
+    if !args.words.is_empty() {
         return Err(Failure::arguments(format!("alarm {name} takes no arguments")));
     }
     let output = client.options.output.check::<AlarmResponse>()?;
     let active = alarms(client).await?;
-    if name == "list" {
+    if matches!(command, AlarmCommand::List(_)) {
         return output.print(&active);
     }
     let mut disarmed = AlarmResponse::default();
@@ -212,9 +297,9 @@ pub(super) async fn alarm(client: &Client, args: &ArgMatches) -> Result<(), Fail
     output.print(&disarmed)
 }
 
-pub(super) async fn defrag(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
+pub(super) async fn defrag(client: &Client, args: &EachEndpointArgs) -> Result<(), Failure> {
     let mut result = Ok(());
-    for endpoint in endpoints(client, args).await? {
+    for endpoint in endpoints(client, &args.scope).await? {
         let start = Instant::now();
         let call =
             async |member: Connection| member.maintenance().defragment(DefragmentRequest {}).await;
@@ -236,24 +321,22 @@ pub(super) async fn defrag(client: &Client, args: &ArgMatches) -> Result<(), Fai
 }
 
 /// Runs `snapshot save`.
-pub(super) async fn snapshot(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let (_, args) = args.subcommand().expect("clap requires a subcommand");
-    let words = words(args);
-    let [file] = &words[..] else {
+pub(super) async fn save(client: &Client, args: &SaveArgs) -> Result<(), Failure> {
+    let [file] = &args.words[..] else {
         return Err(Failure::arguments("snapshot save needs the name of a file"));
     };
     let file: OsString = std::os::unix::ffi::OsStringExt::from_vec(file.to_vec());
     let dial = &client.options.dial;
     // As in `etcdctl`, the default is only for short commands.
-    let is_limited = args.value_source("command-timeout") == Some(ValueSource::CommandLine);
+    let is_limited = client.options.has_command_timeout;
     let endpoints = snapshot::Endpoints {
         urls: &dial.endpoints.join(","),
         credentials: &dial.credentials,
         time_limit: Some(dial.command_timeout).filter(|limit| is_limited && !limit.is_zero()),
     };
-    let saved = snapshot::save_file(Path::new(&file), &endpoints, args).await;
+    let saved = snapshot::save_file(Path::new(&file), &endpoints, &args.flags).await;
     let version = saved.map_err(|error| match error {
-        snapshot::SnapshotError::Stale { .. } => Failure::new(error.exit_code(), error.to_string()),
+        SnapshotError::Stale { .. } => Failure::new(error.exit_code(), error.to_string()),
         _ => Failure::new(Failure::INTERRUPTED, error.to_string()),
     })?;
     let file = file.display();
@@ -319,7 +402,7 @@ impl Reply for Answers<StatusResponse> {
     }
 
     fn table(&self) -> Table {
-        let size = |bytes: i64| snapshot::size(u64::try_from(bytes).unwrap_or(0));
+        let size = |bytes: i64| size(u64::try_from(bytes).unwrap_or(0));
         let row = |(endpoint, status): &(String, StatusResponse)| {
             let downgrade = status.downgrade_info.clone().unwrap_or_default();
             let id = status.header.map_or(0, |header| header.member_id);

@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use clap::ArgMatches;
+use bytes::Bytes;
+use clap::{Args, Subcommand};
 use prost::Message as _;
 use quorate_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
@@ -10,23 +11,82 @@ use quorate_proto::etcdserverpb::{
     MoveLeaderResponse, ResponseHeader, StatusRequest,
 };
 
-use super::args::{is_set, text, warn, words};
 use super::client::{Client, Connection};
-use super::encode::Json;
-use super::kv::is_serializable;
-use super::output::{self, Format, Reply, Table, Text, WITHOUT_FIELDS};
-use super::{Failure, hex_id};
+use super::kv::Consistency;
+use crate::cli::common::encode::Json;
+use crate::cli::common::failure::{Failure, warn};
+use crate::cli::common::flags::{ArgForms as _, CommandForms as _, Words, hex_id};
+use crate::cli::common::output::{self, Format, Reply, Table, Text, WITHOUT_FIELDS};
 use crate::config::host_of;
 
-pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let (name, args) = args.subcommand().expect("clap requires a subcommand");
-    match name {
-        "add" => add(client, args).await,
-        "list" => {
+/// Lists and changes the members of the cluster
+#[derive(Subcommand)]
+pub(super) enum MemberCommand {
+    List(ListArgs),
+    Add(AddArgs),
+    /// Removes a member
+    #[command(operands("MEMBER"))]
+    Remove(Words),
+    Update(UpdateArgs),
+    /// Gives a learner its vote
+    #[command(operands("MEMBER"))]
+    Promote(Words),
+}
+
+/// Lists the members
+#[derive(Args)]
+#[group(skip)]
+#[command(operands(""))]
+pub(super) struct ListArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    #[command(flatten)]
+    consistency: Consistency,
+}
+
+/// Adds a member
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("NAME"))]
+pub(super) struct AddArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    #[command(flatten)]
+    peer_urls: PeerUrls,
+    /// Add it without a vote, until it is promoted
+    #[arg(long, switch())]
+    learner: bool,
+}
+
+/// Changes the URLs of a member
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("MEMBER"))]
+pub(super) struct UpdateArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    #[command(flatten)]
+    peer_urls: PeerUrls,
+}
+
+#[derive(Args)]
+#[group(skip)]
+struct PeerUrls {
+    /// URLs for the other members, separated by commas
+    #[arg(long, text(""))]
+    peer_urls: String,
+}
+
+pub(super) async fn run(client: &Client, command: &MemberCommand) -> Result<(), Failure> {
+    match command {
+        MemberCommand::List(args) => {
             let output = client.options.output.check::<MemberListResponse>()?;
-            output.print(&list(client, !is_serializable(args)?).await?)
+            output.print(&list(client, !args.consistency.is_serializable()?).await?)
         }
-        _ => change(client, name, args).await,
+        MemberCommand::Add(args) => add(client, args).await,
+        MemberCommand::Remove(args) => remove(client, args).await,
+        MemberCommand::Update(args) => update(client, args).await,
+        MemberCommand::Promote(args) => promote(client, args).await,
     }
 }
 
@@ -38,10 +98,9 @@ pub(super) async fn list(
     client.call("member list", async |member| member.cluster().member_list(request).await).await
 }
 
-async fn add(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
+async fn add(client: &Client, args: &AddArgs) -> Result<(), Failure> {
     let output = client.options.output.check::<Changed>()?;
-    let words = words(args);
-    let name = match &words[..] {
+    let name = match &args.words[..] {
         [name] => String::from_utf8_lossy(name),
         [] => return Err(Failure::arguments("member add needs a name")),
         [_, url, ..] => {
@@ -51,9 +110,8 @@ async fn add(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
             )));
         }
     };
-    let peer_urls = peer_urls(args)?;
-    let request =
-        MemberAddRequest { peer_ur_ls: peer_urls.clone(), is_learner: is_set(args, "learner") };
+    let peer_urls = args.peer_urls.checked()?;
+    let request = MemberAddRequest { peer_ur_ls: peer_urls.clone(), is_learner: args.learner };
     let call = async |member: Connection| member.cluster().member_add(request.clone()).await;
     let reply = client.call_once("member add", call).await?;
     let added = reply.member.clone().unwrap_or_default();
@@ -99,40 +157,39 @@ fn has_only_loopback_urls(member: &Member) -> bool {
     member.peer_ur_ls.iter().all(|url| host_of(url).is_none_or(is_loopback))
 }
 
-/// Removes, updates or promotes a member.
-async fn change(client: &Client, name: &str, args: &ArgMatches) -> Result<(), Failure> {
+async fn remove(client: &Client, args: &Words) -> Result<(), Failure> {
     let output = client.options.output.check::<Changed>()?;
-    let id = member_id(args, &format!("member {name}"))?;
-    let action = format!("member {name}");
-    let (done, header, members) = match name {
-        "remove" => {
-            let request = MemberRemoveRequest { id };
-            let call = async |member: Connection| member.cluster().member_remove(request).await;
-            let reply = client.call_once(&action, call).await?;
-            ("removed from", reply.header, reply.members)
-        }
-        "update" => {
-            let request = MemberUpdateRequest { id, peer_ur_ls: peer_urls(args)? };
-            let call =
-                async |member: Connection| member.cluster().member_update(request.clone()).await;
-            let reply = client.call_once(&action, call).await?;
-            ("updated in", reply.header, reply.members)
-        }
-        _ => {
-            let request = MemberPromoteRequest { id };
-            let call = async |member: Connection| member.cluster().member_promote(request).await;
-            let reply = client.call_once(&action, call).await?;
-            ("promoted in", reply.header, reply.members)
-        }
-    };
-    let cluster = header.map_or(0, |header| header.cluster_id);
-    let text = format!("Member {id:16x} {done} cluster {cluster:16x}");
-    output.print(&Changed { text, header, member: None, members })
+    let request = MemberRemoveRequest { id: member_id(&args.words, "member remove")? };
+    let call = async |member: Connection| member.cluster().member_remove(request).await;
+    let reply = client.call_once("member remove", call).await?;
+    output.print(&changed(request.id, "removed from", reply.header, reply.members))
 }
 
-fn member_id(args: &ArgMatches, command: &str) -> Result<u64, Failure> {
-    let words = words(args);
-    let id = match &words[..] {
+async fn update(client: &Client, args: &UpdateArgs) -> Result<(), Failure> {
+    let output = client.options.output.check::<Changed>()?;
+    let id = member_id(&args.words, "member update")?;
+    let request = MemberUpdateRequest { id, peer_ur_ls: args.peer_urls.checked()? };
+    let call = async |member: Connection| member.cluster().member_update(request.clone()).await;
+    let reply = client.call_once("member update", call).await?;
+    output.print(&changed(id, "updated in", reply.header, reply.members))
+}
+
+async fn promote(client: &Client, args: &Words) -> Result<(), Failure> {
+    let output = client.options.output.check::<Changed>()?;
+    let request = MemberPromoteRequest { id: member_id(&args.words, "member promote")? };
+    let call = async |member: Connection| member.cluster().member_promote(request).await;
+    let reply = client.call_once("member promote", call).await?;
+    output.print(&changed(request.id, "promoted in", reply.header, reply.members))
+}
+
+fn changed(id: u64, done: &str, header: Option<ResponseHeader>, members: Vec<Member>) -> Changed {
+    let cluster = header.map_or(0, |header| header.cluster_id);
+    let text = format!("Member {id:16x} {done} cluster {cluster:16x}");
+    Changed { text, header, member: None, members }
+}
+
+fn member_id(words: &[Bytes], command: &str) -> Result<u64, Failure> {
+    let id = match words {
         [id] => hex_id(id),
         _ => None,
     };
@@ -142,12 +199,14 @@ fn member_id(args: &ArgMatches, command: &str) -> Result<u64, Failure> {
     })
 }
 
-fn peer_urls(args: &ArgMatches) -> Result<Vec<String>, Failure> {
-    match text(args, "peer-urls") {
-        "" => Err(Failure::arguments(
-            "the member needs URLs for the others: --peer-urls=http://HOST:2380",
-        )),
-        urls => urls.split(',').map(checked_url).collect(),
+impl PeerUrls {
+    fn checked(&self) -> Result<Vec<String>, Failure> {
+        match self.peer_urls.as_str() {
+            "" => Err(Failure::arguments(
+                "the member needs URLs for the others: --peer-urls=http://HOST:2380",
+            )),
+            urls => urls.split(',').map(checked_url).collect(),
+        }
     }
 }
 
@@ -159,9 +218,9 @@ fn checked_url(url: &str) -> Result<String, Failure> {
     Err(Failure::new(1, format!("{url:?} is not a peer URL; it looks like http://HOST:2380")))
 }
 
-pub(super) async fn move_leader(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
+pub(super) async fn move_leader(client: &Client, args: &Words) -> Result<(), Failure> {
     let output = client.options.output.check::<Moved>()?;
-    let target_id = member_id(args, "move-leader")?;
+    let target_id = member_id(&args.words, "move-leader")?;
     for endpoint in &client.options.dial.endpoints {
         let member = client.of_endpoint(endpoint);
         let call = async |member: Connection| member.maintenance().status(StatusRequest {}).await;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::ArgMatches;
+use clap::Args;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
@@ -17,12 +17,14 @@ use quorate_proto::mvccpb::event::EventType;
 use quorate_proto::mvccpb::{Event, KeyValue};
 use quorate_transport::ClientFiles;
 
-use super::args::{Options, integer, is_set, text, words};
 use super::client::Client;
 use super::kv::{self, prefix_range};
-use super::password;
+use super::member;
+use super::options::Options;
 use super::watch::{self, Watch};
-use super::{Failure, member, output};
+use crate::cli::common::failure::Failure;
+use crate::cli::common::flags::{ArgForms as _, CommandForms as _};
+use crate::cli::common::{output, password};
 use crate::tools::client::{Credentials, DialOptions, Login};
 
 const PAGE_KEYS: i64 = 1000;
@@ -30,6 +32,48 @@ const PAGE_KEYS: i64 = 1000;
 const COPY_BATCH_BYTES: usize = 256 << 10;
 /// Time between two reports of the number of copied changes. As in `etcdctl`.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Copies keys to another cluster, and follows their changes until Ctrl-C
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("DESTINATION"))]
+pub(super) struct MirrorArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    /// Copy only the keys that begin with this prefix
+    #[arg(long, text(""))]
+    prefix: String,
+    /// Copy only the changes from this revision on
+    #[arg(long, revision())]
+    rev: i64,
+    /// Most operations in a transaction
+    #[arg(long, number("128"), hide_default_value = true)]
+    max_txn_ops: i64,
+    /// Replace --prefix by this prefix
+    #[arg(long, text(""))]
+    dest_prefix: String,
+    /// Remove --prefix from the keys
+    #[arg(long, switch())]
+    no_dest_prefix: bool,
+    /// Verify the destination with this CA bundle
+    #[arg(long, text(""), value_name = "FILE")]
+    dest_cacert: String,
+    /// Client certificate for the destination
+    #[arg(long, text(""), value_name = "FILE")]
+    dest_cert: String,
+    /// Private key of --dest-cert
+    #[arg(long, text(""), value_name = "FILE")]
+    dest_key: String,
+    /// If false, use TLS even without other TLS options
+    #[arg(long, switch(), default_value = "true")]
+    dest_insecure_transport: bool,
+    /// Log in at the destination as this user
+    #[arg(long, text(""), value_name = "NAME[:PASSWORD]")]
+    dest_user: String,
+    /// Password of --dest-user
+    #[arg(long, text(""))]
+    dest_password: String,
+}
 
 struct Mirror {
     source: Client,
@@ -40,12 +84,12 @@ struct Mirror {
     changes: Cell<usize>,
 }
 
-pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let [endpoint] = &words(args)[..] else {
+pub(super) async fn run(client: &Client, args: &MirrorArgs) -> Result<(), Failure> {
+    let [endpoint] = &args.words[..] else {
         return Err(Failure::arguments("make-mirror needs one endpoint of the destination"));
     };
-    let prefix = text(args, "prefix");
-    let destination_prefix = match (text(args, "dest-prefix"), is_set(args, "no-dest-prefix")) {
+    let prefix = args.prefix.as_str();
+    let destination_prefix = match (args.dest_prefix.as_str(), args.no_dest_prefix) {
         ("", false) => prefix,
         ("", true) => "",
         (other, false) => other,
@@ -67,7 +111,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     // A wrong endpoint or password is reported at once. Later, the mirror waits for a cluster that restarts.
     client.connect(client.failover.deadline()).await?;
     destination.connect(destination.failover.deadline()).await?;
-    let operations_max = usize::try_from(integer(args, "max-txn-ops")).ok();
+    let operations_max = usize::try_from(args.max_txn_ops).ok();
     let mirror = Mirror {
         source: client.without_time_limit(),
         destination: destination.without_time_limit(),
@@ -77,7 +121,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         changes: Cell::new(0),
     };
     let mirroring = async {
-        match integer(args, "rev") {
+        match args.rev {
             ..=1 => mirror.follow(mirror.copy().await? + 1).await,
             revision => mirror.follow(revision).await,
         }
@@ -89,15 +133,15 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
 }
 
 /// Reads the `--dest-*` flags. No credential of the source is sent to the destination.
-fn destination_credentials(args: &ArgMatches) -> Credentials {
-    let given = |flag| Some(text(args, flag).to_owned()).filter(|text| !text.is_empty());
-    let file = |flag| given(flag).map(PathBuf::from);
-    let (ca, cert, key) = (file("dest-cacert"), file("dest-cert"), file("dest-key"));
+fn destination_credentials(args: &MirrorArgs) -> Credentials {
+    let given = |value: &str| Some(value.to_owned()).filter(|text| !text.is_empty());
+    let file = |value: &str| given(value).map(PathBuf::from);
+    let (ca, cert, key) = (file(&args.dest_cacert), file(&args.dest_cert), file(&args.dest_key));
     Credentials::new(Login {
         files: ClientFiles { ca, cert, key, skip_verify: false },
-        demands_tls: !is_set(args, "dest-insecure-transport"),
-        user: given("dest-user"),
-        password: given("dest-password"),
+        demands_tls: !args.dest_insecure_transport,
+        user: given(&args.dest_user),
+        password: given(&args.dest_password),
         token: None,
     })
 }

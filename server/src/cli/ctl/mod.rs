@@ -1,134 +1,134 @@
 //! `quorate ctl`: a client for Quorate and etcd that speaks the command line of `etcdctl`.
 //!
+//! This file lists the commands, and dispatches. Each command has a file with the struct of its flags. The commands share
+//! three more files, and the folder `common`:
+//!
 //! ```text
-//! args         the commands and their flags, by clap
-//! login        the flags for certificates, user and token; `password` has the prompts
+//! options      the flags that every command takes, and their variables
 //! client       calls the cluster, and gives each error its exit code
-//! output       prints a reply as text, JSON, fields, table or protobuf
+//! replies      the replies with keys, in each output format
 //! ```
 //!
-//! The other files are the commands. Standard output and exit code are those of `etcdctl`, so that scripts work on.
+//! Standard output and exit code are those of `etcdctl`, so that scripts work on.
 //! The text of an error is our own: it names the endpoint. If the program is called `etcdctl`, it is this client.
 //! If it is called `etcdutl`, it runs the commands in `etcdutl`.
 
-mod args;
 mod auth;
 mod client;
 pub(super) mod console;
-mod encode;
-pub(super) mod etcdutl;
+mod etcdutl;
 mod kv;
 mod lease;
 mod locked_program;
-pub(super) mod login;
 mod maintenance;
 mod member;
 mod mirror;
-mod output;
-mod password;
+mod options;
 mod perf;
 mod quotas;
 mod replies;
 mod revert;
 mod session;
-mod terminal;
 mod top;
 mod txn;
 mod undelete;
-pub(super) mod usage;
+mod usage;
 mod watch;
 mod yaml;
 
 use std::ffi::OsString;
-use std::io::Write as _;
 use std::path::Path;
-use std::process::{Command, ExitCode, ExitStatus};
+use std::process::ExitCode;
 
-use clap::ArgMatches;
-use clap::error::ErrorKind;
+use clap::{Command, FromArgMatches as _, Subcommand};
 use clap_complete::Shell;
 
-use crate::etcd_version::ETCD_VERSION;
-
-use args::{MISSING, Options};
-use client::Client;
-
-pub(crate) use args::command;
-pub(super) use args::flag;
+use self::client::Client;
+use self::etcdutl::{Columns, FileCommand};
+use self::options::{CommandLine, ETCDCTL, Options};
+use self::perf::CheckCommand;
+use super::common::failure::Failure;
+use super::common::flags::{CommandForms as _, Unsupported, Words};
+use super::common::output;
 
 /// The name of the subcommand.
-pub(crate) const NAME: &str = "ctl";
-/// The name of the client of etcd.
-const ETCDCTL: &str = "etcdctl";
+pub(super) const NAME: &str = "ctl";
 
-/// Why a command failed.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
-    /// A mistake on the command line, or the text of `--help`.
-    #[error(transparent)]
-    Usage(#[from] clap::Error),
-    #[error("{reason}")]
-    Command { code: u8, reason: String },
+#[derive(Subcommand)]
+enum CtlCommand {
+    Get(kv::GetArgs),
+    Put(kv::PutArgs),
+    Del(kv::DelArgs),
+    // etcdctl takes this abbreviation, which `top` would make ambiguous.
+    #[command(alias = "t")]
+    Txn(txn::TxnArgs),
+    Watch(watch::WatchArgs),
+    #[command(subcommand)]
+    Lease(lease::LeaseCommand),
+    Compaction(kv::CompactionArgs),
+    #[command(subcommand)]
+    Member(member::MemberCommand),
+    Endpoint(maintenance::EndpointArgs),
+    Top(top::TopArgs),
+    /// Makes another member the leader
+    #[command(operands("MEMBER"))]
+    MoveLeader(Words),
+    #[command(subcommand)]
+    Alarm(maintenance::AlarmCommand),
+    /// Lists the quotas per prefix that each endpoint enforces, with their usage
+    Quotas(maintenance::EachEndpointArgs),
+    /// Gives unused space back to the disk
+    Defrag(maintenance::EachEndpointArgs),
+    #[command(subcommand)]
+    Snapshot(SnapshotCommand),
+    Lock(session::LockArgs),
+    Elect(session::ElectArgs),
+    #[command(subcommand)]
+    Auth(auth::AuthCommand),
+    // `etcdctl` has no `usage`, so scripts may shorten `user` to one or two letters.
+    #[command(subcommand, aliases = ["u", "us"])]
+    User(auth::UserCommand),
+    // `etcdctl` has no `revert`, so scripts may shorten `role` to one letter.
+    #[command(subcommand, alias = "r")]
+    Role(auth::RoleCommand),
+    #[command(subcommand)]
+    Check(CheckCommand),
+    MakeMirror(mirror::MirrorArgs),
+    Revert(Box<revert::RevertArgs>),
+    Undelete(Box<undelete::UndeleteArgs>),
+    Usage(usage::UsageArgs),
+    /// Prints a completion script for bash, elvish, fish, powershell or zsh
+    #[command(operands("SHELL"))]
+    Completion(Words),
+    /// Prints the version
+    #[command(operands(""))]
+    Version(Words),
+    Downgrade(Unsupported),
 }
 
-/// The exit codes of `etcdctl`.
-impl Failure {
-    const ERROR: u8 = 1;
-    const CONNECTION: u8 = 2;
-    const INPUT: u8 = 3;
-    /// A flag has a value that it cannot have.
-    const FEATURE: u8 = 4;
-    const INTERRUPTED: u8 = 5;
-    const ARGUMENTS: u8 = 128;
-
-    fn new(code: u8, reason: impl Into<String>) -> Self {
-        Self::Command { code, reason: reason.into() }
-    }
-
-    fn arguments(reason: impl Into<String>) -> Self {
-        Self::new(Self::ARGUMENTS, reason)
-    }
-
-    fn with_code(self, code: u8) -> Self {
-        match self {
-            Self::Command { reason, .. } => Self::Command { code, reason },
-            Self::Usage(_) => self,
-        }
-    }
-
-    /// Whether a member refused the request with this text.
-    fn is_caused_by(&self, text: &str) -> bool {
-        matches!(self, Self::Command { reason, .. } if reason.contains(text))
-    }
-
-    /// Prints the reason, and returns the exit code.
-    fn report(&self) -> u8 {
-        // An error that cannot be written is still an exit code.
-        match self {
-            Self::Usage(error) => match error.kind() {
-                ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-                    let _ = write!(std::io::stdout(), "{}", error.render());
-                    0
-                }
-                _ => {
-                    let _ = write!(std::io::stderr(), "{}", error.render());
-                    Self::ERROR
-                }
-            },
-            Self::Command { code, reason } => {
-                if !reason.is_empty() {
-                    say(&format!("Error: {reason}"));
-                }
-                *code
-            }
-        }
-    }
+/// Makes, checks and restores backups
+#[derive(Subcommand)]
+enum SnapshotCommand {
+    // etcdctl 3.7 takes this abbreviation, which `status` would make ambiguous.
+    #[command(alias = "s")]
+    Save(maintenance::SaveArgs),
+    #[command(flatten)]
+    OfFile(FileCommand),
 }
 
-impl From<prost::DecodeError> for Failure {
-    fn from(error: prost::DecodeError) -> Self {
-        Self::new(Self::ERROR, format!("the reply is damaged: {error}"))
-    }
+/// Returns all commands below a command with this name.
+pub(super) fn command(name: &'static str) -> Command {
+    CtlCommand::augment_subcommands(options::add_for_subcommands(Command::new(name)))
+        .about("Reads and changes a cluster, with the commands of etcdctl")
+        .after_help(
+            "An ETCDCTL_* variable can stand for each option of all commands: ETCDCTL_ENDPOINTS for --endpoints. \
+             QUORATE_CLIENT_DIR names a directory whose ca.crt, tls.crt and tls.key are the defaults of --cacert, --cert and --key.",
+        )
+        .args_override_self(true)
+        .infer_subcommands(true)
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .max_term_width(100)
 }
 
 /// Returns the program and its arguments if `args` call this client: `quorate ctl`, `quorate console`, `etcdctl` or `etcdutl`.
@@ -149,21 +149,24 @@ pub fn args_of(args: impl Iterator<Item = OsString>) -> Option<(&'static str, Ve
     None
 }
 
-/// Runs one command and returns its exit code.
-pub fn run(program: &'static str, args: Vec<OsString>) -> ExitCode {
-    let variables = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .filter(|(name, value)| name.starts_with("ETCDCTL_") && !value.is_empty())
-        .collect();
+/// Runs one command and returns its exit code. `whole` returns the command line of `quorate`, for its completion script.
+pub fn run(program: &'static str, args: Vec<OsString>, whole: fn() -> Command) -> ExitCode {
     let command = async {
         if program == etcdutl::NAME {
             return etcdutl::run(args).await;
         }
         if program == console::PROGRAM {
-            return console::run(args, &variables).await;
+            return console::run(args).await;
         }
-        let (matches, options) = args::parse(program, args::command, args, &variables)?;
-        dispatch(program, &matches, options).await
+        let line = CommandLine::parse(program, command, args)?;
+        let command = CtlCommand::from_arg_matches(&line.matches)?;
+        let is_offline = matches!(
+            command,
+            CtlCommand::Version(_)
+                | CtlCommand::Completion(_)
+                | CtlCommand::Snapshot(SnapshotCommand::OfFile(_))
+        );
+        dispatch(program, &command, line.options(is_offline)?, whole).await
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::new(Failure::ERROR, error.to_string()));
@@ -176,63 +179,65 @@ pub fn run(program: &'static str, args: Vec<OsString>) -> ExitCode {
     ExitCode::from(result.map_or_else(|failure| failure.report(), |()| 0))
 }
 
-async fn dispatch(program: &str, matches: &ArgMatches, options: Options) -> Result<(), Failure> {
-    let (name, args) = matches.subcommand().expect("clap requires a subcommand");
-    if let Some((_, reason)) = MISSING.iter().find(|(missing, _)| *missing == name) {
-        return Err(Failure::new(Failure::FEATURE, format!("{name}: {reason}")));
+async fn dispatch(
+    program: &str,
+    command: &CtlCommand,
+    options: Options,
+    whole: fn() -> Command,
+) -> Result<(), Failure> {
+    let without_password = || Client::new(options.clone());
+    let client = || without_password().and_then(|client| client.ask_password().map(|()| client));
+    match command {
+        CtlCommand::Get(args) => kv::get(&client()?, args).await,
+        CtlCommand::Put(args) => kv::put(&client()?, args).await,
+        CtlCommand::Del(args) => kv::del(&client()?, args).await,
+        CtlCommand::Txn(args) => txn::run(&client()?, args).await,
+        CtlCommand::Watch(args) => watch::run(&client()?, args).await,
+        CtlCommand::Lease(command) => lease::run(&client()?, command).await,
+        CtlCommand::Compaction(args) => kv::compact(&client()?, args).await,
+        CtlCommand::Member(command) => member::run(&client()?, command).await,
+        CtlCommand::Endpoint(args) => maintenance::endpoint(&client()?, args).await,
+        CtlCommand::Top(args) => top::run(&client()?, args).await,
+        CtlCommand::MoveLeader(args) => member::move_leader(&client()?, args).await,
+        CtlCommand::Alarm(command) => maintenance::alarm(&client()?, command).await,
+        CtlCommand::Quotas(args) => quotas::run(&client()?, args).await,
+        CtlCommand::Defrag(args) => maintenance::defrag(&client()?, args).await,
+        CtlCommand::Snapshot(SnapshotCommand::Save(args)) => {
+            maintenance::save(&client()?, args).await
+        }
+        // These commands of etcdctl 3.5 read only a file, so they need neither an endpoint nor a password.
+        CtlCommand::Snapshot(SnapshotCommand::OfFile(command)) => {
+            etcdutl::run_snapshot(command, options.output.format.name(), Columns::OfEtcdctl).await
+        }
+        CtlCommand::Lock(args) => session::lock(&client()?, args).await,
+        CtlCommand::Elect(args) => session::elect(&client()?, args).await,
+        CtlCommand::Auth(command) => auth::auth(&client()?, command).await,
+        CtlCommand::User(command) => auth::user(&without_password()?, command).await,
+        CtlCommand::Role(command) => auth::role(&client()?, command).await,
+        CtlCommand::Check(CheckCommand::Perf(args)) => perf::run(&client()?, args).await,
+        CtlCommand::Check(CheckCommand::Datascale(_)) => {
+            let reason = "Quorate has no `check datascale`; run it with etcd's own `etcdctl` binary, which works with Quorate";
+            Err(Failure::new(Failure::ERROR, reason))
+        }
+        CtlCommand::MakeMirror(args) => mirror::run(&client()?, args).await,
+        CtlCommand::Revert(args) => revert::run(&client()?, args).await,
+        CtlCommand::Undelete(args) => undelete::run(&client()?, args).await,
+        CtlCommand::Usage(args) => usage::run(&client()?, args).await,
+        CtlCommand::Completion(args) => {
+            without_password().and_then(|_| complete(program, args, whole))
+        }
+        CtlCommand::Version(_) => without_password().and_then(|_| etcdutl::print_version(ETCDCTL)),
+        CtlCommand::Downgrade(_) => {
+            let reason = "downgrade: a Quorate cluster has no older version to go back to; for an older etcd, use \
+                          `quorate snapshot save --etcd-version`";
+            Err(Failure::new(Failure::FEATURE, reason))
+        }
     }
-    if let ("check", Some("datascale")) = (name, args.subcommand_name()) {
-        let reason = "Quorate has no `check datascale`; run it with etcd's own `etcdctl` binary, which works with Quorate";
-        return Err(Failure::new(Failure::ERROR, reason));
-    }
-    // These commands of etcdctl 3.5 read only a file, so they need neither an endpoint nor a password.
-    if let ("snapshot", Some((name @ ("restore" | "status"), args))) = (name, args.subcommand()) {
-        return etcdutl::run_snapshot(name, args, etcdutl::Columns::OfEtcdctl).await;
-    }
-    let client = Client::new(options)?;
-    if !matches!(name, "user" | "completion" | "version") {
-        client.ask_password()?;
-    }
-    match name {
-        "get" => kv::get(&client, args).await,
-        "put" => kv::put(&client, args).await,
-        "del" => kv::del(&client, args).await,
-        "compaction" => kv::compact(&client, args).await,
-        "txn" => txn::run(&client, args).await,
-        "watch" => watch::run(&client, args).await,
-        "lease" => lease::run(&client, args).await,
-        "member" => member::run(&client, args).await,
-        "top" => top::run(&client, args).await,
-        "move-leader" => member::move_leader(&client, args).await,
-        "endpoint" => maintenance::endpoint(&client, args).await,
-        "alarm" => maintenance::alarm(&client, args).await,
-        "quotas" => quotas::run(&client, args).await,
-        "defrag" => maintenance::defrag(&client, args).await,
-        "snapshot" => maintenance::snapshot(&client, args).await,
-        "lock" => session::lock(&client, args).await,
-        "elect" => session::elect(&client, args).await,
-        "auth" => auth::auth(&client, args).await,
-        "user" => auth::user(&client, args).await,
-        "role" => auth::role(&client, args).await,
-        "check" => perf::run(&client, args).await,
-        "make-mirror" => mirror::run(&client, args).await,
-        "revert" => revert::run(&client, args).await,
-        "undelete" => undelete::run(&client, args).await,
-        "usage" => usage::run(&client, args).await,
-        "completion" => complete(program, args),
-        _ => print_version(ETCDCTL),
-    }
-}
-
-fn print_version(tool: &str) -> Result<(), Failure> {
-    let (api, _) = ETCD_VERSION.rsplit_once('.').expect("a version has three numbers");
-    output::write(format!("{tool} version: {ETCD_VERSION}\nAPI version: {api}\n").as_bytes())
 }
 
 /// Prints a script that completes commands and flags in a shell.
-fn complete(program: &str, args: &ArgMatches) -> Result<(), Failure> {
-    let words = args::words(args);
-    let shell = match &words[..] {
+fn complete(program: &str, args: &Words, whole: fn() -> Command) -> Result<(), Failure> {
+    let shell = match &args.words[..] {
         [shell] => std::str::from_utf8(shell).ok().and_then(|shell| shell.parse::<Shell>().ok()),
         _ => None,
     };
@@ -244,32 +249,9 @@ fn complete(program: &str, args: &ArgMatches) -> Result<(), Failure> {
     })?;
     let (mut command, name) = match program {
         ETCDCTL => (command(ETCDCTL), ETCDCTL),
-        _ => (super::command(), "quorate"),
+        _ => (whole(), "quorate"),
     };
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command, name, &mut script);
     output::write(&script)
-}
-
-/// Prints a line to standard error.
-fn say(line: &str) {
-    // A line that cannot be written is no reason to fail.
-    let _ = writeln!(std::io::stderr(), "{line}");
-}
-
-/// Reads an ID as people and scripts write it.
-fn hex_id(word: &[u8]) -> Option<u64> {
-    u64::from_str_radix(std::str::from_utf8(word).ok()?, 16).ok()
-}
-
-/// Runs a program with more variables in its environment, and waits for its end.
-async fn run_program(
-    program: Vec<OsString>,
-    variables: Vec<(&'static str, String)>,
-) -> Result<ExitStatus, Failure> {
-    let name = program[0].display().to_string();
-    let run = move || Command::new(&program[0]).args(&program[1..]).envs(variables).status();
-    // On a thread of its own, so that the connection stays alive meanwhile.
-    let status = tokio::task::spawn_blocking(run).await.expect("starting a program does not panic");
-    status.map_err(|error| Failure::new(Failure::ERROR, format!("cannot run {name}: {error}")))
 }

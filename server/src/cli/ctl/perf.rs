@@ -6,16 +6,18 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::ArgMatches;
+use clap::{Args, Subcommand};
 use quorate_proto::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval_at};
 
-use super::args::{is_set, text};
 use super::client::{Client, Connection};
-use super::{Failure, kv, output};
+use super::kv;
+use crate::cli::common::failure::Failure;
+use crate::cli::common::flags::{ArgForms as _, Unsupported};
+use crate::cli::common::output;
 use crate::server::StopSignals;
 
 const DURATION: Duration = Duration::from_secs(60);
@@ -25,6 +27,31 @@ const VALUE_BYTES: usize = 1024;
 const RATE_MIN: f64 = 0.9;
 const SLOWEST_SECONDS_MAX: f64 = 0.5;
 const DEVIATION_SECONDS_MAX: f64 = 0.1;
+
+/// Measures the cluster
+#[derive(Subcommand)]
+pub(super) enum CheckCommand {
+    Datascale(Unsupported),
+    Perf(PerfArgs),
+}
+
+/// Writes for a minute, and tells whether the cluster keeps up
+#[derive(Args)]
+#[group(skip)]
+pub(super) struct PerfArgs {
+    /// s, m, l or xl: 150, 1000, 8000 or 15000 writes per second
+    #[arg(long, text("s"))]
+    load: String,
+    /// Write below this prefix, and delete it at the end
+    #[arg(long, text("/etcdctl-check-perf/"))]
+    prefix: String,
+    /// Compact the history at the end
+    #[arg(long, switch())]
+    auto_compact: bool,
+    /// Defragment the members at the end
+    #[arg(long, switch())]
+    auto_defrag: bool,
+}
 
 struct Load {
     writes_per_second: u32,
@@ -38,9 +65,8 @@ struct Results {
     errors: BTreeMap<String, usize>,
 }
 
-pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let (_, args) = args.subcommand().expect("clap requires a subcommand");
-    let (writes_per_second, clients) = match text(args, "load") {
+pub(super) async fn run(client: &Client, args: &PerfArgs) -> Result<(), Failure> {
+    let (writes_per_second, clients) = match args.load.as_str() {
         "s" | "small" => (150, 50),
         "m" | "medium" => (1_000, 200),
         "l" | "large" => (8_000, 500),
@@ -53,7 +79,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         }
     };
     let load = Load { writes_per_second, clients };
-    let prefix = text(args, "prefix");
+    let prefix = args.prefix.as_str();
     let (key, range_end) = kv::prefix_range(Bytes::from(prefix.to_owned()));
     let any = RangeRequest {
         key: key.clone(),
@@ -78,13 +104,13 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     let Some(results) = results? else {
         return Err(Failure::new(Failure::ERROR, "interrupted; the written keys are deleted"));
     };
-    if is_set(args, "auto-compact") {
+    if args.auto_compact {
         let revision = deleted.header.map_or(0, |header| header.revision);
         let request = CompactionRequest { revision, physical: true };
         client.call_once("compaction", async |member| member.kv().compact(request).await).await?;
         output::write_report(format!("Compacted with revision {revision}\n").as_bytes())?;
     }
-    if is_set(args, "auto-defrag") {
+    if args.auto_defrag {
         for endpoint in &client.options.dial.endpoints {
             let call = async |member: Connection| {
                 member.maintenance().defragment(DefragmentRequest {}).await

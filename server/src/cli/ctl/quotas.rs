@@ -2,23 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use clap::ArgMatches;
 use quorate_proto::insightpb::{PrefixQuota, QuotasRequest, QuotasResponse};
 use tonic::{Code, Status};
 
-use super::Failure;
-use super::args::{warn, words};
 use super::client::{Client, Connection};
-use super::encode::{Json, quote};
-use super::maintenance::{Answers, ask_each};
-use super::output::{self, Format, Reply, Table, Text};
-use crate::cli::snapshot::size;
+use super::maintenance::{Answers, EachEndpointArgs, ask_each};
+use crate::cli::common::encode::{Json, quote};
+use crate::cli::common::failure::{Failure, warn};
+use crate::cli::common::output::{self, Format, Reply, Table, Text};
 use crate::config::wildcard_warning;
+use crate::text::size;
 
 const HEADER: &[&str] = &["prefix", "mode", "keys", "bytes", "rate limit", "refused", "delayed"];
 
-pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    if !words(args).is_empty() {
+pub(super) async fn run(client: &Client, args: &EachEndpointArgs) -> Result<(), Failure> {
+    if !args.words.is_empty() {
         return Err(Failure::arguments("quotas takes no arguments"));
     }
     let output = client.options.output.check::<Answers<QuotasResponse>>()?;
@@ -28,7 +26,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
             _ => status,
         })
     };
-    let (answers, failed) = ask_each(client, args, "quotas", call).await?;
+    let (answers, failed) = ask_each(client, &args.scope, "quotas", call).await?;
     output.print(&answers)?;
     // A prefix that has keys is meant literally.
     let unused =

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use prost::{DecodeError, Message as _};
+use quorate_proto::etcdserverpb::response_op::Response;
 use quorate_proto::etcdserverpb::{
     DeleteRangeResponse, PutResponse, RangeResponse, ResponseHeader, ResponseOp, TxnResponse,
-    response_op::Response,
 };
 use quorate_proto::mvccpb::KeyValue;
 
-use super::encode::Json;
-use super::output::{self, Reply, Text};
+use crate::cli::common::encode::Json;
+use crate::cli::common::output::{self, Reply, Text};
 
 /// The keys that a read found.
 #[derive(Debug, Default)]

@@ -17,7 +17,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::ArgMatches;
+use clap::Args;
 use quorate_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate_proto::etcdserverpb::watch_create_request::FilterType;
 use quorate_proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
@@ -26,14 +26,14 @@ use quorate_proto::v3electionpb::LeaderRequest;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::Status;
 
-use super::args::{integer, is_set, warn, words};
 use super::client::{Client, Connection, RETRY_INTERVAL, is_lost, refusal};
-use super::lease;
 use super::locked_program::LockedProgram;
-use super::output::Output;
 use super::replies::Keys;
 use super::watch::Watch;
-use super::{Failure, kv};
+use super::{kv, lease};
+use crate::cli::common::failure::{Failure, warn};
+use crate::cli::common::flags::{ArgForms as _, CommandForms as _};
+use crate::cli::common::output::Output;
 use crate::server::StopSignals;
 
 /// The time after which an election forgets a candidate that is gone.
@@ -46,6 +46,30 @@ const ATTEMPT_SHARE: f64 = 0.25;
 const GIVE_UP_SHARE: f64 = 0.8;
 /// The program gets SIGKILL after this share. The rest covers late timers, and a leader whose clock runs faster.
 const KILL_SHARE: f64 = 0.95;
+
+/// Holds a lock until Ctrl-C, or while a program runs
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("NAME [PROGRAM] [ARGS]"))]
+pub(super) struct LockArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    /// Seconds after which a lost client loses the lock. Its program is ended before that
+    #[arg(long, number("10"), value_name = None)]
+    ttl: i64,
+}
+
+/// Takes part in an election, or observes it
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("NAME [PROPOSAL]"))]
+pub(super) struct ElectArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    /// Observe the election
+    #[arg(long, short, switch())]
+    listen: bool,
+}
 
 /// The reason why a session no longer has its lock, or its place in the queue.
 #[derive(Debug, thiserror::Error)]
@@ -242,13 +266,13 @@ fn stop_signals() -> Result<StopSignals, Failure> {
     StopSignals::new().map_err(|error| Failure::new(Failure::ERROR, error.to_string()))
 }
 
-pub(super) async fn lock(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
+pub(super) async fn lock(client: &Client, args: &LockArgs) -> Result<(), Failure> {
     let output = client.options.output.check::<Keys>()?;
-    let mut words = words(args).into_iter();
+    let mut words = args.words.iter().cloned();
     let name = words.next().ok_or_else(|| Failure::arguments("lock needs a name"))?;
     let program = words.map(|word| std::os::unix::ffi::OsStringExt::from_vec(word.into()));
     let patient = client.without_time_limit();
-    let session = Session::open(&patient, integer(args, "ttl")).await?;
+    let session = Session::open(&patient, args.ttl).await?;
     let program: Vec<OsString> = program.collect();
     let result = match program.is_empty() {
         true => hold(&session, output, &name, Bytes::new()).await,
@@ -330,10 +354,10 @@ async fn end(session: &Session<'_>, program: LockedProgram, expiry: Expiry) -> F
     Failure::new(Failure::ERROR, format!("{expiry}; {outcome}{remedy}"))
 }
 
-pub(super) async fn elect(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
+pub(super) async fn elect(client: &Client, args: &ElectArgs) -> Result<(), Failure> {
     let output = client.options.output.check::<Keys>()?;
     let patient = client.without_time_limit();
-    match (words(args).as_slice(), is_set(args, "listen")) {
+    match (args.words.as_slice(), args.listen) {
         ([name], true) => {
             let mut stop = stop_signals()?;
             tokio::select! {

@@ -14,23 +14,52 @@
 
 use std::io::BufRead;
 
-use clap::{ArgMatches, Command};
+use bytes::Bytes;
+use clap::{Args, Parser};
 use quorate_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
 use super::client::Client;
-use super::encode::{split_words, unquote};
+use super::kv;
 use super::replies::Transaction;
-use super::{Failure, args, hex_id, kv, output};
+use crate::cli::common::encode::{split_words, unquote};
+use crate::cli::common::failure::Failure;
+use crate::cli::common::flags::{ArgForms as _, CommandForms as _, hex_id};
+use crate::cli::common::output;
 
-pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    if !args::words(args).is_empty() {
+/// Reads comparisons and requests, and runs them as one transaction
+#[derive(Args)]
+#[group(skip)]
+#[command(operands(""))]
+pub(super) struct TxnArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    /// Ask for each part
+    #[arg(long, short, switch())]
+    interactive: bool,
+}
+
+/// A line of the second or the third part.
+#[derive(Parser)]
+#[command(
+    name = "txn",
+    no_binary_name = true,
+    args_override_self = true,
+    arg_required_else_help = false
+)]
+enum RequestLine {
+    Put(kv::PutArgs),
+    Get(kv::RangeArgs),
+    Del(kv::DelArgs),
+}
+
+pub(super) async fn run(client: &Client, args: &TxnArgs) -> Result<(), Failure> {
+    if !args.words.is_empty() {
         return Err(Failure::arguments("txn takes no arguments; it reads standard input"));
     }
     let output = client.options.output.check::<Transaction>()?;
-    let is_interactive = args::is_set(args, "interactive");
-    let ask = |part: &str| match is_interactive {
+    let ask = |part: &str| match args.interactive {
         true => output::write_report(format!("{part}\n").as_bytes()),
         false => Ok(()),
     };
@@ -123,19 +152,12 @@ fn request(line: &str) -> Result<RequestOp, Failure> {
     let words = split_words(line)
         .ok_or_else(|| invalid(format!("invalid txn request: {line}: unknown escape")))?;
     let words = words.into_iter().map(std::os::unix::ffi::OsStringExt::from_vec);
-    let command = Command::new("txn")
-        .no_binary_name(true)
-        .args_override_self(true)
-        .subcommand_required(true)
-        .subcommands([args::put(), args::get_keys(), args::del()]);
-    let matches = command
-        .try_get_matches_from(words.collect::<Vec<std::ffi::OsString>>())
+    let parsed = RequestLine::try_parse_from(words.collect::<Vec<std::ffi::OsString>>())
         .map_err(|error| invalid(format!("invalid txn request: {line}: {}", error.kind())))?;
-    let request = match matches.subcommand() {
-        Some(("put", args)) => Request::RequestPut(kv::put_request(args, || None)?),
-        Some(("get", args)) => Request::RequestRange(kv::range_request(args)?),
-        Some((_, args)) => Request::RequestDeleteRange(kv::delete_request(args)?),
-        None => return Err(invalid(format!("invalid txn request: {line}"))),
+    let request = match &parsed {
+        RequestLine::Put(args) => Request::RequestPut(kv::put_request(args, || None)?),
+        RequestLine::Get(args) => Request::RequestRange(kv::range_request(args)?),
+        RequestLine::Del(args) => Request::RequestDeleteRange(kv::delete_request(args)?),
     };
     Ok(RequestOp { request: Some(request) })
 }

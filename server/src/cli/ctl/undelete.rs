@@ -4,17 +4,18 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 
 use bytes::Bytes;
-use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clap::Args;
 use quorate_proto::input;
 
-use super::args::{all, flag, is_set, with_words, words};
 use super::client::Client;
-use super::encode::Json;
-use super::output::{Format, Output, Reply, Text};
 use super::revert::advice::{Advisor, lost_claims, names};
 use super::revert::report::{FORMATS, Line, Note};
-use super::revert::{force_arg, source, summary, unwritten, with_remedy};
-use super::{Failure, say};
+use super::revert::source::SourceFlags;
+use super::revert::{FORCE_HELP, summary, unwritten};
+use crate::cli::common::encode::Json;
+use crate::cli::common::failure::{Failure, say};
+use crate::cli::common::flags::{ArgForms as _, CommandForms as _};
+use crate::cli::common::output::{Format, Output, Reply, Text};
 use crate::text::{counted, time_ms};
 use crate::tools::undo::{
     Advice, Bound, Change, Choice, EarlyCompaction, Obstacle, Plan, Selection, Undelete,
@@ -23,41 +24,56 @@ use crate::tools::undo::{
 
 const GRANTS: &str = "These objects grant access. Check that none was revoked on purpose:";
 
-pub(super) fn command() -> Command {
-    let arg =
-        |name: &'static str, value, help| Arg::new(name).long(name).value_name(value).help(help);
-    let revision = |name, help| arg(name, "NUMBER", help).value_parser(input::existing_revision);
-    with_words("undelete", "[KEY]", "Brings back a deleted key, prefix or Kubernetes namespace. Writes only with --yes")
-        .after_help(
-            "With --since, all keys come back that were deleted since, and several keys may be named. Otherwise the \
-             keys come back as they were just before the latest deletion. The command never replaces an existing \
-             key. After an interruption, repeat it.\n\n\
-             Example:\n  \
-             quorate ctl undelete --prefix /app/orders/\n  \
-             quorate ctl undelete --namespace shop --since 20m --source s3://bucket/archive --yes",
-        )
-        .args([
-            // This is a switch as in `get`, and also takes `--prefix=TEXT` as in `revert`.
-            arg("prefix", "TEXT", "Bring back the keys that begin with KEY")
-                .num_args(0..=1)
-                .require_equals(true)
-                .default_missing_value("true")
-                .value_parser(value_parser!(OsString)),
-            flag("all-keys", "Choose the deletion among all keys, instead of those with a prefix"),
-            arg("namespace", "NAME", "Bring back this Kubernetes namespace, or the objects that were deleted in it; may be repeated")
-                .action(ArgAction::Append),
-            arg("since", "WHEN", "Bring back all that was deleted from this revision or time on; a time needs an archive as --source")
-                .value_parser(bound).allow_hyphen_values(true).conflicts_with_all(["revision", "time", "since-revision"]),
-            arg("until", "WHEN", "With --since, leave out deletions that began after this revision or time")
-                .value_parser(bound).allow_hyphen_values(true).requires("since"),
-            revision("revision", "Choose the latest deletion that began at or before this revision"),
-            arg("time", "TIME", "Choose the latest deletion that began at or before this time; needs an archive as --source")
-                .value_parser(time_ms).allow_hyphen_values(true),
-            revision("since-revision", "Take all deletes from this revision on as one deletion"),
-            flag("yes", "Write the keys, after showing them"),
-            force_arg(),
-        ])
-        .args(source::args())
+/// Brings back a deleted key, prefix or Kubernetes namespace. Writes only with --yes
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("[KEY]"))]
+#[command(
+    after_help = "With --since, all keys come back that were deleted since, and several keys may be named. Otherwise the \
+    keys come back as they were just before the latest deletion. The command never replaces an existing \
+    key. After an interruption, repeat it.\n\n\
+    Example:\n  \
+    quorate ctl undelete --prefix /app/orders/\n  \
+    quorate ctl undelete --namespace shop --since 20m --source s3://bucket/archive --yes"
+)]
+pub(super) struct UndeleteArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    // This is a switch as in `get`, and also takes `--prefix=TEXT` as in `revert`.
+    /// Bring back the keys that begin with KEY
+    #[arg(long, value_name = "TEXT", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true")]
+    prefix: Option<OsString>,
+    /// Choose the deletion among all keys, instead of those with a prefix
+    #[arg(long, switch())]
+    all_keys: bool,
+    /// Bring back this Kubernetes namespace, or the objects that were deleted in it; may be repeated
+    #[arg(long, value_name = "NAME")]
+    namespace: Vec<String>,
+    /// Bring back all that was deleted from this revision or time on; a time needs an archive as --source
+    #[arg(long, value_name = "WHEN", value_parser = bound, allow_hyphen_values = true)]
+    #[arg(conflicts_with_all = ["revision", "time", "since_revision"])]
+    since: Option<Bound>,
+    /// With --since, leave out deletions that began after this revision or time
+    #[arg(long, value_name = "WHEN", value_parser = bound, allow_hyphen_values = true)]
+    #[arg(requires = "since")]
+    until: Option<Bound>,
+    /// Choose the latest deletion that began at or before this revision
+    #[arg(long, value_name = "NUMBER", value_parser = input::existing_revision)]
+    revision: Option<i64>,
+    /// Choose the latest deletion that began at or before this time; needs an archive as --source
+    #[arg(long, value_parser = time_ms, allow_hyphen_values = true)]
+    time: Option<i64>,
+    /// Take all deletes from this revision on as one deletion
+    #[arg(long, value_name = "NUMBER", value_parser = input::existing_revision)]
+    since_revision: Option<i64>,
+    /// Write the keys, after showing them
+    #[arg(long, switch())]
+    yes: bool,
+    #[arg(long, switch(), help = FORCE_HELP)]
+    force: bool,
+    #[command(flatten)]
+    source: SourceFlags,
 }
 
 /// Reads a plain number as a revision, and all else as a time.
@@ -68,9 +84,8 @@ fn bound(text: &str) -> Result<Bound, input::InputError> {
     }
 }
 
-pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let output =
-        Output { is_report: is_set(args, "yes"), ..client.options.output }.check::<Totals>()?;
+pub(super) async fn run(client: &Client, args: &UndeleteArgs) -> Result<(), Failure> {
+    let output = Output { is_report: args.yes, ..client.options.output }.check::<Totals>()?;
     let request = request(args).await?;
     let found = plan_undelete(&client.failover, &request).await;
     let mut found = found.map_err(|error| unwritten(error.into()))?;
@@ -82,7 +97,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         print_plan(output, &plan, &request)?;
         found.notes.iter().try_for_each(|text| output.print(&Note { key: None, text }))?;
     }
-    let mut advisor = Advisor::new(args, found.revision);
+    let mut advisor = Advisor::new(&client.options, &args.source, args.yes, found.revision);
     if let Some(refusal) = &found.refusal {
         return Err(advisor.refuse(refusal));
     }
@@ -100,7 +115,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     };
     plan.skipped.iter().for_each(|(_, why)| totals.count(why));
     let mut written = Ok(());
-    if is_set(args, "yes") {
+    if args.yes {
         let mut report = |change: &Change, why: Obstacle| {
             objects.forget(&change.key);
             totals.count(&why);
@@ -113,7 +128,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     }
     let printed = output.print(&totals);
     written.map_err(|failure| {
-        with_remedy(failure, "; the undelete is incomplete; to finish it, repeat the command")
+        failure.with_remedy("; the undelete is incomplete; to finish it, repeat the command")
     })?;
     printed?;
 
@@ -224,20 +239,20 @@ fn is_intended(obstacle: &Obstacle) -> bool {
     matches!(obstacle, Obstacle::LeaseGone | Obstacle::Remade | Obstacle::Terminating)
 }
 
-async fn request(args: &ArgMatches) -> Result<UndeleteRequest, Failure> {
-    let root = source::root(args);
-    let mut keys = words(args);
-    let prefix = all(args, "prefix").pop().filter(|value| value != "false");
+async fn request(args: &UndeleteArgs) -> Result<UndeleteRequest, Failure> {
+    let root = args.source.root();
+    let mut keys = args.words.clone();
+    let prefix = args.prefix.clone().filter(|value| value != "false");
     let is_prefix = prefix.is_some();
     keys.extend(prefix.filter(|value| value != "true").map(|value| Bytes::from(value.into_vec())));
 
     let window = window(args)?;
 
     // An unset shell variable must not select the whole store.
-    let names = Vec::from_iter(args.get_many::<String>("namespace").into_iter().flatten().cloned());
+    let names = args.namespace.clone();
     let is_name = |name: &String| !name.is_empty() && !name.contains('/');
     let are_keys = (keys.len() == 1 || window.is_some()) && keys.iter().all(|key| !key.is_empty());
-    let is_all = is_set(args, "all-keys");
+    let is_all = args.all_keys;
     let selection = match (&keys[..], &names[..]) {
         ([], []) if is_all && !is_prefix => Selection::Prefix(Bytes::new()),
         _ if is_all => {
@@ -255,29 +270,26 @@ async fn request(args: &ArgMatches) -> Result<UndeleteRequest, Failure> {
             ));
         }
     };
-    let choice = Choice {
-        revision: args.get_one("revision").copied(),
-        time_ms: args.get_one("time").copied(),
-        since_revision: args.get_one("since-revision").copied(),
-    };
+    let choice =
+        Choice { revision: args.revision, time_ms: args.time, since_revision: args.since_revision };
     if choice.revision.zip(choice.since_revision).is_some_and(|(last, first)| last < first) {
         return Err(Failure::arguments("--revision must not be less than --since-revision"));
     }
-    let backup = source::open(args).await?;
+    let backup = args.source.open().await?;
     Ok(UndeleteRequest {
         selection,
         window,
         choice,
         root,
         backup,
-        source_clusters: source::clusters(args),
-        is_forced: is_set(args, "force"),
+        source_clusters: args.source.clusters(),
+        is_forced: args.force,
     })
 }
 
-fn window(args: &ArgMatches) -> Result<Option<Window>, Failure> {
-    let Some(&since) = args.get_one("since") else { return Ok(None) };
-    match (since, args.get_one("until").copied()) {
+fn window(args: &UndeleteArgs) -> Result<Option<Window>, Failure> {
+    let Some(since) = args.since else { return Ok(None) };
+    match (since, args.until) {
         (Bound::Revision(first), Some(Bound::Revision(last)))
         | (Bound::TimeMs(first), Some(Bound::TimeMs(last)))
             if last < first =>

@@ -4,9 +4,11 @@
 
 use std::ffi::OsString;
 use std::io::BufRead as _;
+use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 
-use clap::ArgMatches;
+use bytes::Bytes;
+use clap::Parser;
 use prost::Message as _;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcdserverpb::{
@@ -19,16 +21,43 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-use super::args::{self, PROGRAM, integer, is_set, warn, words};
 use super::client::{Client, RETRY_INTERVAL, is_lost, refusal};
-use super::encode::{Json, quote, split_words};
 use super::kv::prefix_range;
-use super::output::{self, Output, Reply, Text};
 use super::replies::key_value;
-use super::{Failure, run_program};
+use crate::cli::common::encode::{Json, quote, split_words};
+use crate::cli::common::failure::{Failure, warn};
+use crate::cli::common::flags::{ArgForms as _, CommandForms as _};
+use crate::cli::common::output::{self, Output, Reply, Text};
 
 /// Requests that wait for a slow connection. Only `progress` sends more than one.
 const REQUESTS_MAX: usize = 16;
+
+/// Prints each change of a key or a range
+#[derive(Parser)]
+#[group(skip)]
+#[command(name = "watch", operands("KEY [RANGE_END]"))]
+pub(super) struct WatchArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    /// Program to run for each change
+    #[arg(last = true, num_args = 0.., value_name = None)]
+    program: Vec<OsString>,
+    /// Watch all keys that begin with KEY
+    #[arg(long, switch())]
+    prefix: bool,
+    /// Begin with the changes of this revision
+    #[arg(long, revision())]
+    rev: i64,
+    /// Print the previous value of each change
+    #[arg(long, switch())]
+    prev_kv: bool,
+    /// Print from time to time which revision was reached
+    #[arg(long, switch())]
+    progress_notify: bool,
+    /// Read commands from standard input: watch KEY, or progress
+    #[arg(long, short, switch())]
+    interactive: bool,
+}
 
 /// A watch of one range, across lost connections.
 pub(super) struct Watch<'a> {
@@ -194,7 +223,19 @@ async fn run_for(event: &Event, revision: i64, program: &[OsString]) -> Result<(
     Err(Failure::new(Failure::ERROR, format!("command {program:?} error ({status})")))
 }
 
-pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
+/// Runs a program with more variables in its environment, and waits for its end.
+async fn run_program(
+    program: Vec<OsString>,
+    variables: Vec<(&'static str, String)>,
+) -> Result<ExitStatus, Failure> {
+    let name = program[0].display().to_string();
+    let run = move || Command::new(&program[0]).args(&program[1..]).envs(variables).status();
+    // On a thread of its own, so that the connection stays alive meanwhile.
+    let status = tokio::task::spawn_blocking(run).await.expect("starting a program does not panic");
+    status.map_err(|error| Failure::new(Failure::ERROR, format!("cannot run {name}: {error}")))
+}
+
+pub(super) async fn run(client: &Client, args: &WatchArgs) -> Result<(), Failure> {
     let output = client.options.output.check::<WatchResponse>()?;
     let client = &client.without_time_limit();
     let key = std::env::var("ETCDCTL_WATCH_KEY").unwrap_or_default();
@@ -204,18 +245,18 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         return Err(Failure::arguments(reason));
     }
     let defaults = [key, end].into_iter().filter(|word| !word.is_empty()).collect();
-    if is_set(args, "interactive") {
+    if args.interactive {
         return run_interactive(client, output, defaults).await;
     }
     let watch = Watch::new(client, create_request(args, &defaults)?);
     let (_progress, progress) = signal::channel(());
-    let reason = watch.print(output, &args::all(args, PROGRAM), progress).await?;
+    let reason = watch.print(output, &args.program, progress).await?;
     Err(Failure::new(Failure::INTERRUPTED, reason))
 }
 
 /// Returns the request for the arguments, or for the range from the environment if there are none.
-fn create_request(args: &ArgMatches, defaults: &[String]) -> Result<WatchCreateRequest, Failure> {
-    let mut words = words(args);
+fn create_request(args: &WatchArgs, defaults: &[String]) -> Result<WatchCreateRequest, Failure> {
+    let mut words = args.words.clone();
     match (words.is_empty(), defaults.is_empty()) {
         (true, true) => return Err(Failure::arguments("watch needs a key")),
         (true, false) => words = defaults.iter().map(|word| word.clone().into()).collect(),
@@ -225,22 +266,22 @@ fn create_request(args: &ArgMatches, defaults: &[String]) -> Result<WatchCreateR
         }
         (false, true) => {}
     }
-    let is_prefix = is_set(args, "prefix");
+    let is_prefix = args.prefix;
     let (key, range_end) = match &words[..] {
         [key] if is_prefix => prefix_range(key.clone()),
         [_, _] if is_prefix => {
             return Err(Failure::arguments("`range_end` and `--prefix` are mutually exclusive"));
         }
         [key, end, ..] => (key.clone(), end.clone()),
-        [key] => (key.clone(), bytes::Bytes::new()),
+        [key] => (key.clone(), Bytes::new()),
         [] => unreachable!("there is at least one word"),
     };
     Ok(WatchCreateRequest {
         key,
         range_end,
-        start_revision: integer(args, "rev"),
-        prev_kv: is_set(args, "prev-kv"),
-        progress_notify: is_set(args, "progress-notify"),
+        start_revision: args.rev,
+        prev_kv: args.prev_kv,
+        progress_notify: args.progress_notify,
         ..WatchCreateRequest::default()
     })
 }
@@ -273,10 +314,9 @@ async fn run_interactive(
             }
         }
         let words = words.into_iter().map(std::os::unix::ffi::OsStringExt::from_vec);
-        let matches = args::watch().try_get_matches_from(words.collect::<Vec<OsString>>());
-        let request = matches
+        let request = WatchArgs::try_parse_from(words.collect::<Vec<OsString>>())
             .map_err(Failure::from)
-            .and_then(|args| Ok((create_request(&args, &defaults)?, args::all(&args, PROGRAM))));
+            .and_then(|args| Ok((create_request(&args, &defaults)?, args.program)));
         match request {
             Ok((create, program)) => {
                 let (client, asked) = (Client::new(client.options.clone())?, asked.clone());

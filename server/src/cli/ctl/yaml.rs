@@ -1,35 +1,45 @@
 //! `get --yaml`: prints each value as a YAML document, and Kubernetes objects with their fields.
 
-use clap::{Arg, ArgMatches};
+use clap::Args;
 
-use super::args::{flag, is_set};
-use super::output::{self, Format, Output};
 use super::replies::Keys;
-use super::{Failure, say};
+use crate::cli::common::failure::{Failure, say};
+use crate::cli::common::flags::ArgForms as _;
+use crate::cli::common::output::{self, Format, Output};
 use crate::text::{key, quote};
 use crate::tools::manifest::{self, Secrets};
 
 /// Begins a value that the API server has encrypted.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 
-pub(super) fn args() -> [Arg; 2] {
-    [
-        flag("yaml", "Print Kubernetes objects as YAML, and other values as quoted strings"),
-        flag("show-secrets", "With --yaml, print the data of Secrets too"),
-    ]
+#[derive(Args)]
+#[group(skip)]
+pub(super) struct YamlFlags {
+    /// Print Kubernetes objects as YAML, and other values as quoted strings
+    #[arg(long, switch())]
+    yaml: bool,
+    /// With --yaml, print the data of Secrets too
+    #[arg(long, switch())]
+    show_secrets: bool,
 }
 
-/// Returns `None` without `--yaml`.
-pub(super) fn requested(args: &ArgMatches, output: Output) -> Result<Option<Secrets>, Failure> {
-    let has_other_form = output.format != Format::Simple || output.hex || is_set(args, "keys-only");
-    match (is_set(args, "yaml"), is_set(args, "show-secrets")) {
-        (false, false) => Ok(None),
-        (false, true) => Err(Failure::arguments("--show-secrets needs --yaml")),
-        _ if has_other_form => {
-            Err(Failure::arguments("--yaml excludes --write-out, --hex and --keys-only"))
+impl YamlFlags {
+    /// Returns `None` without `--yaml`.
+    pub(super) fn requested(
+        &self,
+        output: Output,
+        is_keys_only: bool,
+    ) -> Result<Option<Secrets>, Failure> {
+        let has_other_form = output.format != Format::Simple || output.hex || is_keys_only;
+        match (self.yaml, self.show_secrets) {
+            (false, false) => Ok(None),
+            (false, true) => Err(Failure::arguments("--show-secrets needs --yaml")),
+            _ if has_other_form => {
+                Err(Failure::arguments("--yaml excludes --write-out, --hex and --keys-only"))
+            }
+            (true, false) => Ok(Some(Secrets::Hidden)),
+            (true, true) => Ok(Some(Secrets::Shown)),
         }
-        (true, false) => Ok(Some(Secrets::Hidden)),
-        (true, true) => Ok(Some(Secrets::Shown)),
     }
 }
 

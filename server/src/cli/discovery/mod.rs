@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::start_checks;
+use super::common::start_checks;
 use crate::config::{Config, ConfigError, FirstStart, MemberSource, Members, Url, host_of};
 use crate::server::StopSignals;
 

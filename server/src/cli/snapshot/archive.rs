@@ -1,8 +1,9 @@
 //! The flags that name an archive, and the commands `status`, `verify` and `merge` on an archive.
 
-use clap::{Arg, ArgMatches};
+use clap::Args;
 use serde_json::{Value, json};
 
+use super::invocation::DIRECTORY_HELP;
 use super::terminal::{Progress, say, warn};
 use crate::config;
 use crate::tools::backup::archive::{
@@ -13,26 +14,30 @@ use crate::tools::backup::commands::snapshots::archive_at;
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::Location;
 
-pub(super) fn flag(help: &'static str) -> Arg {
-    Arg::new("archive").long("archive").value_name("ARCHIVE").help(help)
+/// Replaces the small chunks of an archive by large ones; `save --archive` does that too
+#[derive(Args)]
+#[group(skip)]
+#[command(after_help = "Example:\n  quorate snapshot merge s3://bucket/archive")]
+pub(super) struct MergeArgs {
+    #[arg(value_name = "ARCHIVE", help = DIRECTORY_HELP)]
+    pub(super) place: String,
+    #[arg(long, value_name = "DURATION", value_parser = age_ms)]
+    #[arg(help = "Merge only chunks that are this much older than the newest one [default: 10m]")]
+    older_than: Option<i64>,
 }
 
-pub(super) fn age_flag() -> Arg {
-    let age_ms = |text: &str| {
-        let age_ms = config::duration(text).and_then(|age| u32::try_from(age.as_secs()).ok());
-        age_ms.map(|age_s| i64::from(age_s) * 1000).ok_or("expected a time such as 0s or 24h")
-    };
-    let help = "Merge only chunks that are this much older than the newest one [default: 10m]";
-    Arg::new("older-than").long("older-than").value_name("DURATION").value_parser(age_ms).help(help)
+fn age_ms(text: &str) -> Result<i64, &'static str> {
+    let age_s = config::duration(text).and_then(|age| u32::try_from(age.as_secs()).ok());
+    age_s.map(|age_s| i64::from(age_s) * 1000).ok_or("expected a time such as 0s or 24h")
 }
 
 /// Returns the archive of `--archive`, if the snapshot can be one of its bases.
 pub(super) fn of_flag(
-    args: &ArgMatches,
+    flag: Option<&str>,
     snapshot: &Location,
     keyring: &Keyring,
 ) -> Result<Option<Archive>, SnapshotError> {
-    let Some(text) = args.get_one::<String>("archive") else { return Ok(None) };
+    let Some(text) = flag else { return Ok(None) };
     let archive = archive_at(&Location::parse(text)?, keyring)?;
     archive.relative(snapshot).map_err(archive_failed("use", &archive))?;
     Ok(Some(archive))
@@ -154,8 +159,8 @@ pub(super) async fn verify(archive: &Archive) -> Result<(), SnapshotError> {
     }
 }
 
-pub(super) async fn merge(archive: &Archive, args: &ArgMatches) -> Result<(), SnapshotError> {
-    let age_ms = args.get_one("older-than").copied().unwrap_or(MERGE_AGE_MS);
+pub(super) async fn merge(archive: &Archive, args: &MergeArgs) -> Result<(), SnapshotError> {
+    let age_ms = args.older_than.unwrap_or(MERGE_AGE_MS);
     let merged = archive::merge(archive, age_ms).await.map_err(archive_failed("merge", archive))?;
     merged.defects.iter().for_each(|defect| warn(defect));
     say(&format!("Replaced {} chunks by {} in {archive}", merged.deleted, merged.added))

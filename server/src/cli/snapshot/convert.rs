@@ -1,10 +1,11 @@
 //! `quorate snapshot convert` and `save --etcd-version`: snapshots for the way back to etcd.
 
-use clap::{Arg, Command};
+use clap::Args;
 use quorate_proto::jobs::Report;
 
+use super::invocation::{Invocation, SNAPSHOT_HELP};
 use super::terminal::{Progress, Terminal, say};
-use super::{Guard, Invocation, flag, place};
+use crate::cli::common::flags::ArgForms as _;
 use crate::storage::backup::EtcdVersion;
 use crate::tools::backup::commands::error::SnapshotError;
 use crate::tools::backup::commands::snapshots::{
@@ -12,38 +13,36 @@ use crate::tools::backup::commands::snapshots::{
 };
 use crate::tools::backup::location::{Location, Manifest, Marks, Provenance, Retries};
 
-pub(super) const NAME: &str = "convert";
-pub(super) const VERSION: &str = "etcd-version";
-const TARGET: &str = "target";
+pub(super) const VERSION_HELP: &str =
+    "Write the snapshot for this version of etcd: 3.5, 3.6 or 3.7";
 
-pub(super) fn version_flag() -> Arg {
-    Arg::new(VERSION)
-        .long(VERSION)
-        .value_name("VERSION")
-        .value_parser(str::parse::<EtcdVersion>)
-        .help("Write the snapshot for this version of etcd: 3.5, 3.6 or 3.7")
-}
-
-pub(super) fn command() -> Command {
-    let target = Arg::new(TARGET).required(true).value_name("COPY");
-    Command::new(NAME)
-        .about("Copies a snapshot into the format of a version of etcd")
-        .after_help("Example:\n  quorate snapshot convert saved.db for-etcd.db --etcd-version 3.5")
-        .arg(place("A file, or a URL like s3://bucket/name"))
-        .arg(target.help("A new file, or a URL"))
-        .arg(version_flag().required(true))
-        .arg(flag(
-            "skip-hash-check",
-            "Accept a copy of a database file, which has no digest at its end",
-        ))
+/// Copies a snapshot into the format of a version of etcd
+#[derive(Args)]
+#[group(skip)]
+#[command(
+    after_help = "Example:\n  quorate snapshot convert saved.db for-etcd.db --etcd-version 3.5"
+)]
+pub(super) struct ConvertArgs {
+    #[arg(value_name = "SNAPSHOT", help = SNAPSHOT_HELP)]
+    pub(super) place: String,
+    /// A new file, or a URL
+    #[arg(value_name = "COPY")]
+    target: String,
+    #[arg(long, value_name = "VERSION", value_parser = str::parse::<EtcdVersion>)]
+    #[arg(help = VERSION_HELP)]
+    etcd_version: EtcdVersion,
+    /// Accept a copy of a database file, which has no digest at its end
+    #[arg(long, switch())]
+    skip_hash_check: bool,
 }
 
 pub(super) async fn run(
-    &Invocation { place: source, args, keyring, job }: &Invocation<'_>,
+    Invocation { place: source, keyring, guard, .. }: &Invocation<'_>,
+    args: &ConvertArgs,
 ) -> Result<(), SnapshotError> {
-    let target = Location::parse(args.get_one::<String>(TARGET).expect("clap requires it"))?;
-    let version = *args.get_one(VERSION).expect("clap requires it");
-    if let Some(guard) = Guard::of(args, keyring, job) {
+    let target = Location::parse(&args.target)?;
+    let version = args.etcd_version;
+    if let Some(guard) = guard {
         guard.check(&target).await?;
     }
     let draft = Draft::new(target.part(PRIVATE_MODE)?, keyring)?;
@@ -51,7 +50,7 @@ pub(super) async fn run(
     let (file, marks) = fetch_marked(&Terminal, source, keyring).await?;
     let image = open(file.path(), source)?;
     // The new digest must not vouch for corrupt bytes.
-    if !args.get_flag("skip-hash-check") {
+    if !args.skip_hash_check {
         image.check_digest()?;
     }
     convert(&image, source, version, draft.plaintext())?;

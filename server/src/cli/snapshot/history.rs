@@ -6,12 +6,13 @@ use std::os::unix::ffi::OsStringExt as _;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use clap::{Arg, ArgMatches, value_parser};
+use clap::Args;
 use serde_json::{Value, json};
 
 use super::bursts::{self, Collector};
-use super::flag;
+use super::invocation::DIRECTORY_HELP;
 use super::terminal::warn;
+use crate::cli::common::flags::ArgForms as _;
 use crate::text::time_ms;
 use crate::tools::backup::archive::{
     Archive, ArchiveError, Filter, Listed, Span, TimelineId, history, time_text,
@@ -53,53 +54,66 @@ impl Detail {
     }
 }
 
-pub(super) fn args() -> [Arg; 11] {
-    let arg =
-        |name: &'static str, value, help| Arg::new(name).long(name).value_name(value).help(help);
-    [
-        arg("prefix", "PREFIX", "Count only keys with this prefix")
-            .value_parser(value_parser!(OsString)),
-        arg("from", "TIME", "List no earlier revisions")
-            .value_parser(time_ms)
-            .allow_hyphen_values(true),
-        arg("to", "TIME", "List no later revisions")
-            .value_parser(time_ms)
-            .allow_hyphen_values(true),
-        arg("min-deletes", "NUMBER", "List only revisions that delete at least this many keys")
-            .value_parser(value_parser!(usize)),
-        arg("timeline", "ID", "List only this timeline").value_parser(str::parse::<TimelineId>),
-        flag(
-            "bursts",
-            "List bursts of at least --min-deletes deletes (default: 10) with their prefixes",
-        )
-        .conflicts_with_all(["keys", "values", "yaml"]),
-        flag("keys", "Print all changed keys"),
-        flag("values", "Print all changed keys, and the values of puts"),
-        flag("yaml", "Like --values, but print Kubernetes objects as YAML")
-            .conflicts_with_all(["values", "write-out"]),
-        flag("show-secrets", "With --yaml, print the data of Secrets too").requires("yaml"),
-        arg("write-out", "FORMAT", "The format of the output")
-            .short('w')
-            .value_parser(["simple", "table", "json"])
-            .default_value("simple"),
-    ]
+/// Lists the revisions of an archive, with their times, puts and deletes
+#[derive(Args)]
+#[group(skip)]
+#[command(
+    after_help = "Example:\n  quorate snapshot history s3://bucket/archive --bursts --from 2h"
+)]
+pub(super) struct HistoryArgs {
+    #[arg(value_name = "ARCHIVE", help = DIRECTORY_HELP)]
+    pub(super) place: String,
+    /// Count only keys with this prefix
+    #[arg(long)]
+    prefix: Option<OsString>,
+    /// List no earlier revisions
+    #[arg(long, value_name = "TIME", value_parser = time_ms, allow_hyphen_values = true)]
+    from: Option<i64>,
+    /// List no later revisions
+    #[arg(long, value_name = "TIME", value_parser = time_ms, allow_hyphen_values = true)]
+    to: Option<i64>,
+    /// List only revisions that delete at least this many keys
+    #[arg(long, value_name = "NUMBER")]
+    min_deletes: Option<usize>,
+    /// List only this timeline
+    #[arg(long, value_name = "ID", value_parser = str::parse::<TimelineId>)]
+    timeline: Option<TimelineId>,
+    /// List bursts of at least --min-deletes deletes (default: 10) with their prefixes
+    #[arg(long, switch(), conflicts_with_all = ["keys", "values", "yaml"])]
+    bursts: bool,
+    /// Print all changed keys
+    #[arg(long, switch())]
+    keys: bool,
+    /// Print all changed keys, and the values of puts
+    #[arg(long, switch())]
+    values: bool,
+    /// Like --values, but print Kubernetes objects as YAML
+    #[arg(long, switch(), conflicts_with_all = ["values", "write_out"])]
+    yaml: bool,
+    /// With --yaml, print the data of Secrets too
+    #[arg(long, switch(), requires = "yaml")]
+    show_secrets: bool,
+    /// The format of the output
+    #[arg(long, short, value_name = "FORMAT", default_value = "simple")]
+    #[arg(value_parser = ["simple", "table", "json"])]
+    write_out: String,
 }
 
-pub(super) async fn run(archive: &Archive, args: &ArgMatches) -> Result<(), SnapshotError> {
+pub(super) async fn run(archive: &Archive, args: &HistoryArgs) -> Result<(), SnapshotError> {
     let details = [
-        ("show-secrets", Detail::Yaml(Secrets::Shown)),
-        ("yaml", Detail::Yaml(Secrets::Hidden)),
-        ("values", Detail::Values),
-        ("keys", Detail::Keys),
+        (args.show_secrets, Detail::Yaml(Secrets::Shown)),
+        (args.yaml, Detail::Yaml(Secrets::Hidden)),
+        (args.values, Detail::Values),
+        (args.keys, Detail::Keys),
     ];
-    let given = details.into_iter().find(|(name, _)| args.get_flag(name));
+    let given = details.into_iter().find(|(is_set, _)| *is_set);
     let detail = given.map_or(Detail::FirstKey, |(_, detail)| detail);
     let filter = filter(args, detail).map_err(archive_failed("list", archive))?;
-    let is_json = args.get_one::<String>("write-out").is_some_and(|format| format == "json");
+    let is_json = args.write_out == "json";
     let mut output = Output { out: BufWriter::new(io::stdout().lock()), is_json, detail, count: 0 };
 
-    let lists_bursts = args.get_flag("bursts");
-    let deletes_min = args.get_one::<usize>("min-deletes").copied();
+    let lists_bursts = args.bursts;
+    let deletes_min = args.min_deletes;
     let burst_deletes_min = deletes_min.or(lists_bursts.then_some(bursts::DELETES_MIN));
     let mut collector = Collector::new(burst_deletes_min.unwrap_or(usize::MAX));
 
@@ -132,16 +146,16 @@ pub(super) async fn run(archive: &Archive, args: &ArgMatches) -> Result<(), Snap
     Err(archive_failed("list all of", archive)(ArchiveError::Refused(reason.to_owned())))
 }
 
-fn filter(args: &ArgMatches, detail: Detail) -> Result<Filter, ArchiveError> {
-    let from_ms = args.get_one("from").copied().unwrap_or(i64::MIN);
-    let to_ms = args.get_one("to").copied().unwrap_or(i64::MAX);
+fn filter(args: &HistoryArgs, detail: Detail) -> Result<Filter, ArchiveError> {
+    let from_ms = args.from.unwrap_or(i64::MIN);
+    let to_ms = args.to.unwrap_or(i64::MAX);
     if from_ms > to_ms {
         return Err(ArchiveError::Refused("--from is after --to; swap them".to_owned()));
     }
     Ok(Filter {
-        prefix: args.get_one::<OsString>("prefix").cloned().unwrap_or_default().into_vec(),
+        prefix: args.prefix.clone().unwrap_or_default().into_vec(),
         times: Span { from_ms, to_ms },
-        timeline: args.get_one("timeline").copied(),
+        timeline: args.timeline,
         with_values: matches!(detail, Detail::Values | Detail::Yaml(_)),
     })
 }

@@ -13,7 +13,6 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use clap::ArgMatches;
 use quorate_proto::jobs::{
     BUMP_VARIABLE, CHECKS_TARGET_VARIABLE, DATA_BYTES_MAX_VARIABLE, LINEAGE_VARIABLE,
     LivingNamesakes, NAMESAKES_VARIABLE, OWNER_VARIABLE, READABLE_BY_ALL_VARIABLE,
@@ -49,15 +48,14 @@ pub(super) struct JobSettings {
 }
 
 impl JobSettings {
-    /// `args` are those of a subcommand, which need not have the flag `--result`.
-    pub(super) fn read(args: &ArgMatches) -> Self {
+    /// `result` is the value of `--result`.
+    pub(super) fn read(result: Option<&Path>) -> Self {
         let report_file =
             var_os(REPORT_VARIABLE).filter(|file| !file.is_empty()).map(PathBuf::from);
-        let result = args.try_get_raw("result").ok().flatten().and_then(|mut values| values.next());
         let is_message = |file: &Path| file.ends_with(TERMINATION_MESSAGE);
         let signs = JobSigns {
             reports_to_kubernetes: report_file.as_deref().is_some_and(is_message),
-            has_result_for_kubernetes: result.map(Path::new).is_some_and(is_message),
+            has_result_for_kubernetes: result.is_some_and(is_message),
         };
         Self {
             report_file,

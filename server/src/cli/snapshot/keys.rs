@@ -6,8 +6,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use clap::builder::{PathBufValueParser, TypedValueParser as _};
-use clap::{Arg, ArgMatches};
+use clap::builder::{PathBufValueParser, TypedValueParser as _, ValueParser, ValueParserFactory};
 use quorate_proto::jobs::KEY_VARIABLE;
 
 use super::job::refuses_key;
@@ -20,24 +19,31 @@ pub(super) const FILE_FLAG: &str = "backup-key-file";
 pub(super) const SECRET_PREFIX: &str = "AGE-SECRET-KEY-";
 /// Enough for 500 post-quantum keys with their comments.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+pub(in crate::cli) const HELP: &str =
+    "Secret age keys, instead of those in QUORATE_BACKUP_KEY; the first one encrypts";
 
-/// The keys in a file, or why it has none.
-type KeyFile = Result<Keyring, String>;
+/// The value of `--backup-key-file`. Its parser reads the file, because a pipe can be read only once.
+#[derive(Clone)]
+pub(in crate::cli) struct KeyFile {
+    pub(in crate::cli) path: PathBuf,
+    /// An error of the parser would print the path, so the error is a part of the parsed value.
+    keys: Result<Keyring, String>,
+}
 
-/// Returns the flag for [`given`]. Its parser reads the file, because a pipe can be read only once.
-pub(in crate::cli) fn file_arg() -> Arg {
-    Arg::new(FILE_FLAG)
-        .long(FILE_FLAG)
-        .value_name("FILE")
-        // An error of the parser would print the value, so the error is a part of the parsed value.
-        .value_parser(PathBufValueParser::new().map(|path: PathBuf| read_file(&path)))
-        .help("Secret age keys, instead of those in QUORATE_BACKUP_KEY; the first one encrypts")
+impl ValueParserFactory for KeyFile {
+    type Parser = ValueParser;
+
+    fn value_parser() -> ValueParser {
+        PathBufValueParser::new().map(|path: PathBuf| Self { keys: read_file(&path), path }).into()
+    }
 }
 
 /// Returns the keys of the flag, or else those of the variable.
-pub(in crate::cli) fn given(args: &ArgMatches) -> Result<Keyring, SnapshotError> {
-    match args.get_one::<KeyFile>(FILE_FLAG) {
-        Some(file) => file.clone().map_err(|reason| unusable(&format!("--{FILE_FLAG}"), reason)),
+pub(in crate::cli) fn given(file: Option<&KeyFile>) -> Result<Keyring, SnapshotError> {
+    match file {
+        Some(file) => {
+            file.keys.clone().map_err(|reason| unusable(&format!("--{FILE_FLAG}"), reason))
+        }
         None => of_variable(),
     }
 }
@@ -91,7 +97,7 @@ fn has_age_key(path: &Path) -> bool {
     is_public || markers.iter().any(|marker| upper.contains(marker))
 }
 
-fn read_file(path: &Path) -> KeyFile {
+fn read_file(path: &Path) -> Result<Keyring, String> {
     let name = path.display().to_string();
     if name.to_ascii_uppercase().contains(SECRET_PREFIX) && !path.exists() {
         return Err(format!(

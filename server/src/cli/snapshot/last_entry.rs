@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clap::{Arg, ArgMatches, Command};
+use clap::Args;
 
 use super::job::JobSettings;
 use super::report;
@@ -14,31 +14,30 @@ use crate::tools::backup::commands::error::SnapshotError;
 use crate::tools::backup::commands::retry;
 use crate::tools::backup::last_entry;
 
-pub(super) const NAME: &str = "last-entry";
-
-pub(super) fn command() -> Command {
-    let path = |name: &'static str, kind| {
-        Arg::new(name).long(name).value_name(kind).value_parser(clap::value_parser!(PathBuf))
-    };
-    Command::new(NAME)
-        .about(
-            "Prints the cluster ID of a stopped member, and term and index of its last Raft entry",
-        )
-        .after_help("Example:\n  quorate snapshot last-entry --data-dir /var/lib/quorate")
-        .arg(path("data-dir", "DIR").required(true).help("The directory of the member"))
-        .arg(path("wal-dir", "DIR").help("The directory of its WAL"))
-        .arg(path("result", "FILE").help("Also write the line to this file"))
+/// Prints the cluster ID of a stopped member, and term and index of its last Raft entry
+#[derive(Args)]
+#[group(skip)]
+#[command(after_help = "Example:\n  quorate snapshot last-entry --data-dir /var/lib/quorate")]
+pub(super) struct LastEntryArgs {
+    /// The directory of the member
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+    /// The directory of its WAL
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+    /// Also write the line to this file
+    #[arg(long, value_name = "FILE")]
+    pub(super) result: Option<PathBuf>,
 }
 
-pub(super) async fn run(args: &ArgMatches, job: &JobSettings) -> Result<(), SnapshotError> {
-    let path = |name| args.get_one::<PathBuf>(name).map(PathBuf::as_path);
-    let data_dir = path("data-dir").expect("clap requires it");
+pub(super) async fn run(args: &LastEntryArgs, job: &JobSettings) -> Result<(), SnapshotError> {
     let fs: SharedFs = Arc::new(OsFs);
     // The Job of this command asks for no report, which would replace the result.
     let is_job = job.signs.has_result_for_kubernetes;
-    let (cluster, position) =
-        retry::when_unlocked(&Terminal, is_job, || last_entry(&fs, data_dir, path("wal-dir")))
-            .await?;
+    let (cluster, position) = retry::when_unlocked(&Terminal, is_job, || {
+        last_entry(&fs, &args.data_dir, args.wal_dir.as_deref())
+    })
+    .await?;
     let line = format!("{cluster:x} {} {}", position.term, position.index);
     report::write_unless_reported(job, &line)?;
     say(&line)

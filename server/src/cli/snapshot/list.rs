@@ -1,10 +1,10 @@
 //! `quorate snapshot list`: shows the snapshots and archives in a target.
 
-use clap::{Arg, ArgMatches, Command};
+use clap::Args;
 use quorate_proto::columns::align;
 use quorate_proto::targets::{ListedBackup, Listing, Newest};
 
-use super::place;
+use super::invocation::DIRECTORY_HELP;
 use super::terminal::{say, warn};
 use crate::text::escaped;
 use crate::tools::backup::archive::time_text;
@@ -19,25 +19,24 @@ save to a directory usually writes no manifest (NAME.json) that records it. If t
 from different clusters, as after a restore, choose by time and not by revision. The time of such a
 snapshot is the modification time of its file, which a copy can change.";
 
-pub(super) fn command() -> Command {
-    let format = Arg::new("write-out").long("write-out").short('w').value_name("FORMAT");
-    let format = format.default_value("simple").value_parser(["simple", "table", "json"]);
-    Command::new("list")
-        .about("Lists the snapshots and archives in a directory or a bucket; needs no key")
-        .after_help("Example:\n  quorate snapshot list s3://bucket/saved")
-        .arg(target_arg())
-        .arg(format.help("Output format"))
+/// Lists the snapshots and archives in a directory or a bucket; needs no key
+#[derive(Args)]
+#[group(skip)]
+#[command(after_help = "Example:\n  quorate snapshot list s3://bucket/saved")]
+pub(super) struct ListArgs {
+    #[arg(value_name = "TARGET", help = DIRECTORY_HELP)]
+    pub(super) place: String,
+    /// Output format
+    #[arg(long, short, value_name = "FORMAT", default_value = "simple")]
+    #[arg(value_parser = ["simple", "table", "json"])]
+    write_out: String,
 }
 
-pub(super) fn target_arg() -> Arg {
-    place("A directory, or a URL like s3://bucket/prefix").value_name("TARGET")
-}
-
-pub(super) async fn run(target: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
+pub(super) async fn run(target: &Location, args: &ListArgs) -> Result<(), SnapshotError> {
     let listed = async { Survey::of(&Folder::open_target(target)?).await };
     let survey = listed.await.map_err(listing_failed(target))?;
     let listing = listing(&survey);
-    if args.get_one::<String>("write-out").is_some_and(|format| format == "json") {
+    if args.write_out == "json" {
         return say(&serde_json::json!(listing).to_string());
     }
     listing.defects.iter().for_each(|defect| warn(&escaped(defect.as_bytes())));

@@ -8,11 +8,8 @@
 //!
 //! `--encrypt=false` asks for plaintext. Its snapshot is then the newest one, so later saves need no flag.
 
-use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches};
 use quorate_proto::jobs::KEY_VARIABLE;
 
-use super::flag;
 use super::job::JobSettings;
 use super::keys::{FILE_FLAG, SECRET_PREFIX, unusable};
 use super::terminal::warn;
@@ -21,29 +18,23 @@ use crate::tools::backup::commands::error::SnapshotError;
 use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::{Location, LocationError};
 
-const ENCRYPT: &str = "encrypt";
+pub(super) const ENCRYPT_HELP: &str =
+    "Fail unless there is a key; --encrypt=false allows plaintext beside encrypted snapshots";
 /// The first letters of the variables that no unrelated program sets.
 const OWN_PREFIXES: [&str; 3] = ["QUORATE", "ETCD", "SNAPSHOT"];
 /// With two typos, a script's own `QUORATE_BACKUP_KEEP` would stop its backups.
 const TYPOS_MAX: usize = 1;
 
-pub(in crate::cli) fn encrypt_arg() -> Arg {
-    flag(
-        ENCRYPT,
-        "Fail unless there is a key; --encrypt=false allows plaintext beside encrypted snapshots",
-    )
-}
-
 /// Fails if `--encrypt` has no key. Unless the command is a `guarded` writer, warns of a near miss of the variable.
 pub(super) fn check_key(
-    args: &ArgMatches,
+    encrypt: Option<bool>,
     keyring: &Keyring,
     guarded: Option<Guard>,
 ) -> Result<(), SnapshotError> {
     if !keyring.is_empty() {
         return Ok(());
     }
-    if args.get_flag(ENCRYPT) {
+    if encrypt == Some(true) {
         let reason = format!("no key is given; give one with --{FILE_FLAG} or in {KEY_VARIABLE}");
         return Err(unusable("--encrypt", reason));
     }
@@ -71,14 +62,13 @@ pub(super) enum Guard {
 
 impl Guard {
     /// Returns the guard of a writer among the commands of `quorate snapshot`.
-    pub(super) fn of(args: &ArgMatches, keyring: &Keyring, job: &JobSettings) -> Option<Self> {
+    pub(super) fn of(encrypt: Option<bool>, keyring: &Keyring, job: &JobSettings) -> Option<Self> {
         let guard = if job.signs.is_job() { Self::Job } else { Self::Snapshot };
-        guard.unless_needless(args, keyring).filter(|_| job.refuses_plaintext())
+        guard.unless_needless(encrypt, keyring).filter(|_| job.refuses_plaintext())
     }
 
-    pub(super) fn unless_needless(self, args: &ArgMatches, keyring: &Keyring) -> Option<Self> {
-        let has_chosen = args.value_source(ENCRYPT) == Some(ValueSource::CommandLine);
-        (keyring.is_empty() && !has_chosen).then_some(self)
+    pub(super) fn unless_needless(self, encrypt: Option<bool>, keyring: &Keyring) -> Option<Self> {
+        (keyring.is_empty() && encrypt.is_none()).then_some(self)
     }
 
     /// Fails if a new snapshot at `place` would lie beside encrypted snapshots.

@@ -6,26 +6,24 @@
 //! `--dry-run` and `--ask` of `resume` are flags, and no variables: an older image must exit at them, instead of starting
 //! a cluster.
 
-use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command};
+use clap::Args;
 use quorate_proto::input::{self, InputError};
 use quorate_proto::jobs::{OWNER_VARIABLE, Report};
-use quorate_proto::shell::shell_word;
 use quorate_proto::targets::RESTORED_REVISIONS;
 
+use super::invocation::{BACKUP_HELP, DIRECTORY_HELP, Invocation};
 use super::job::JobSettings;
-use super::list::target_arg;
+use super::keys::{self, KeyFile};
 use super::terminal::Terminal;
-use super::{Invocation, flag, keys, snapshot_or_archive};
+use crate::cli::common::flags::{ArgForms as _, Sourced, WithSource, hex_id};
+use crate::cli::common::member_flags::MemberFlags;
 use crate::cli::discovery::find_members;
-use crate::cli::{config_of_stopped_member, variables};
 use crate::config::{self, Config};
 use crate::server::setup;
 use crate::storage::bulk_fs::BulkFs;
@@ -45,103 +43,90 @@ use crate::tools::backup::commands::snapshots::archive_at;
 use crate::tools::backup::location::Location;
 use crate::tools::backup::{BackupRestoreError, RestoreOptions};
 
-const TO_TIME: &str = "to-time";
-const TO_REVISION: &str = "to-revision";
-const TIMELINE: &str = "timeline";
-/// The flags of `restore` that choose a state of an archive.
-const TARGET_FLAGS: [&str; 3] = [TO_TIME, TO_REVISION, TIMELINE];
-const SKIP_HASH_CHECK: &str = "skip-hash-check";
-const ACCEPT_LOST_USERS: &str = "accept-lost-users";
-const BUMP_REVISION: &str = "bump-revision";
-const CHOOSE: &str = "choose";
-const DRY_RUN: &str = "dry-run";
-const ASK: &str = "ask";
-
 /// The first number that `--bump-revision` and `--min-revision` refuse.
 const RAISE_END: i64 = 1 << 62;
 
-/// These flags may hold a password, which must not reach a log. A member that has data does not use them.
-const UNREPEATED: [&str; 2] = ["discovery-user", "discovery-password"];
-
-/// Returns `restore` without the flags of a member.
-pub(super) fn command() -> Command {
-    Command::new("restore")
-        .about("Creates the data directory of a member from a snapshot or an archive")
-        .after_help(
-            "Run it once for each member of the new cluster, with the flags with which the member will \
-             start.\n\n\
-             Example:\n  \
-             quorate snapshot restore saved.db --data-dir restored\n  \
-             quorate snapshot restore s3://bucket/archive --data-dir restored --to-time '10m ago'",
-        )
-        .arg(snapshot_or_archive())
-        .args(target_args())
-        .args(restore_args())
+/// Creates the data directory of a member from a snapshot or an archive
+#[derive(Args)]
+#[group(skip)]
+#[command(
+    after_help = "Run it once for each member of the new cluster, with the flags with which the member will \
+    start.\n\n\
+    Example:\n  \
+    quorate snapshot restore saved.db --data-dir restored\n  \
+    quorate snapshot restore s3://bucket/archive --data-dir restored --to-time '10m ago'"
+)]
+pub(super) struct RestoreArgs {
+    #[arg(value_name = "SNAPSHOT", help = BACKUP_HELP)]
+    pub(super) place: String,
+    /// Restore an archive to this time, such as 2026-12-26T01:00:00Z or '10m ago'
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    to_time: Option<String>,
+    /// Restore an archive to this revision
+    #[arg(long, value_name = "NUMBER", value_parser = WithSource(input::revision))]
+    #[arg(conflicts_with = "to_time")]
+    to_revision: Option<Sourced<i64>>,
+    /// Use this timeline of the archive, instead of the newest that fits
+    #[arg(long, value_name = "ID", value_parser = WithSource(str::parse::<TimelineId>))]
+    timeline: Option<Sourced<TimelineId>>,
+    #[command(flatten)]
+    flags: RestoreFlags,
+    #[command(flatten)]
+    member: MemberFlags,
 }
 
-/// Returns `resume` without the flags of a member.
-pub(super) fn resume_command() -> Command {
-    let help = "Start from this backup of `list --write-out=json`, or `empty`, whatever else the target has";
-    let id =
-        |text: &str| u64::from_str_radix(text, 16).or(Err("expected a cluster ID in hexadecimal"));
-    let dry_run = Arg::new(DRY_RUN).long(DRY_RUN).value_name("CLUSTER").value_parser(id);
-    let dry_run = dry_run.help(
-        "Write nothing; read the state that would come back if the cluster with this ID were lost",
-    );
-    let ask =
-        flag(ASK, "Fail with the candidates for --choose, because their cluster was seen alive");
-    Command::new("resume")
-        .about("Creates a lone member from the newest backup of SNAPSHOT_OWNER, or empty if it has none")
-        .after_help(
-            "The Kubernetes operator runs this command. On hosts, use `list` and `restore`.\n\n\
-             Example:\n  \
-             SNAPSHOT_OWNER=shop/demo quorate snapshot resume s3://bucket/backups --data-dir restored",
-        )
-        .arg(target_arg())
-        .arg(Arg::new(CHOOSE).long(CHOOSE).value_name("ID").help(help))
-        .args([dry_run, ask].map(|arg| arg.conflicts_with(CHOOSE)))
+/// Creates a lone member from the newest backup of SNAPSHOT_OWNER, or empty if it has none
+#[derive(Args)]
+#[group(skip)]
+#[command(
+    after_help = "The Kubernetes operator runs this command. On hosts, use `list` and `restore`.\n\n\
+    Example:\n  \
+    SNAPSHOT_OWNER=shop/demo quorate snapshot resume s3://bucket/backups --data-dir restored"
+)]
+pub(super) struct ResumeArgs {
+    #[arg(value_name = "TARGET", help = DIRECTORY_HELP)]
+    pub(super) place: String,
+    /// Start from this backup of `list --write-out=json`, or `empty`, whatever else the target has
+    #[arg(long, value_name = "ID")]
+    choose: Option<String>,
+    /// Write nothing; read the state that would come back if the cluster with this ID were lost
+    #[arg(long, value_name = "CLUSTER", value_parser = cluster_id, conflicts_with = "choose")]
+    dry_run: Option<u64>,
+    /// Fail with the candidates for --choose, because their cluster was seen alive
+    #[arg(long, switch(), conflicts_with = "choose")]
+    ask: bool,
+    #[command(flatten)]
+    member: MemberFlags,
 }
 
-/// Returns the flags that choose a state of an archive.
-fn target_args() -> [Arg; 3] {
-    let arg =
-        |name: &'static str, value, help| Arg::new(name).long(name).value_name(value).help(help);
-    [
-        arg(
-            TO_TIME,
-            "TIME",
-            "Restore an archive to this time, such as 2026-12-26T01:00:00Z or '10m ago'",
-        )
-        .allow_hyphen_values(true),
-        arg(TO_REVISION, "NUMBER", "Restore an archive to this revision")
-            .value_parser(quorate_proto::input::revision)
-            .conflicts_with(TO_TIME),
-        arg(TIMELINE, "ID", "Use this timeline of the archive, instead of the newest that fits")
-            .value_parser(str::parse::<TimelineId>),
-    ]
+/// The flags that the restore of `etcdutl` has too, and that are no flags of a member.
+#[derive(Args)]
+#[group(skip)]
+pub(in crate::cli) struct RestoreFlags {
+    /// Accept a copy of a database file, which has no digest at its end
+    #[arg(long, switch())]
+    skip_hash_check: bool,
+    /// Raise the revision and compact the history, so that old watches fail; 0 keeps both
+    #[arg(long, value_name = "NUMBER", default_value = RESTORED_REVISIONS.to_string())]
+    #[arg(value_parser = WithSource(|text: &str| raised(config::revision_flag(text))))]
+    bump_revision: Sourced<i64>,
+    /// Raise the revision at least to this one
+    #[arg(long, value_name = "NUMBER", default_value = "0")]
+    #[arg(value_parser = |text: &str| raised(input::revision(text)))]
+    min_revision: i64,
+    /// Restore a salvage that has lost the users; the cluster then asks for no login
+    #[arg(long, switch())]
+    accept_lost_users: bool,
+    // etcdutl demands it together with --bump-revision, which implies it here.
+    #[arg(long, switch(), help = "", hide = true)]
+    mark_compacted: bool,
+    // It tunes etcd's database.
+    #[arg(long, value_name = "NUMBER", value_parser = config::size_flag::<u64>, hide = true)]
+    initial_memory_map_size: Option<u64>,
 }
 
-/// Returns the flags of a restore that are no flags of a member.
-pub(in crate::cli) fn restore_args() -> [Arg; 6] {
-    let bump = |text: &str| raised(config::revision_flag(text));
-    let floor = |text: &str| raised(input::revision(text));
-    let number = |name: &'static str| Arg::new(name).long(name).value_name("NUMBER");
-    [
-        flag(SKIP_HASH_CHECK, "Accept a copy of a database file, which has no digest at its end"),
-        number(BUMP_REVISION)
-            .default_value(RESTORED_REVISIONS.to_string())
-            .value_parser(bump)
-            .help("Raise the revision and compact the history, so that old watches fail; 0 keeps both"),
-        number("min-revision")
-            .default_value("0")
-            .value_parser(floor)
-            .help("Raise the revision at least to this one"),
-        flag(ACCEPT_LOST_USERS, "Restore a salvage that has lost the users; the cluster then asks for no login"),
-        // etcdutl demands it together with --bump-revision, which implies it here.
-        flag("mark-compacted", "").hide(true),
-        // It tunes etcd's database.
-        number("initial-memory-map-size").value_parser(config::size_flag::<u64>).hide(true),
-    ]
+fn cluster_id(text: &str) -> Result<u64, &'static str> {
+    hex_id(text.as_bytes()).ok_or("expected a cluster ID in hexadecimal")
 }
 
 /// Checks the number of a flag that raises the revision. The new cluster needs revisions above it.
@@ -152,17 +137,15 @@ fn raised(number: Result<i64, InputError>) -> Result<i64, String> {
     }
 }
 
-/// Reads the flags of [`restore_args`].
-fn options(args: &ArgMatches, job: &JobSettings, config: &Config) -> RestoreOptions {
+fn options(args: &RestoreFlags, job: &JobSettings, config: &Config) -> RestoreOptions {
     // The operator expresses `keepRevision` by a Job without the flag, also with an image that is newer than itself.
-    let is_omitted = args.value_source(BUMP_REVISION) == Some(ValueSource::DefaultValue);
+    let is_omitted = args.bump_revision.typed.is_none();
     let keeps_revision = is_omitted && job.signs.is_job();
-    let bump_revision = *args.get_one(BUMP_REVISION).expect("it has a default");
     RestoreOptions {
-        bump_revision: if keeps_revision { 0 } else { bump_revision },
-        min_revision: *args.get_one("min-revision").expect("it has a default"),
+        bump_revision: if keeps_revision { 0 } else { args.bump_revision.value },
+        min_revision: args.min_revision,
         refuses_auth: job.refuses_auth,
-        accepts_lost_users: args.get_flag(ACCEPT_LOST_USERS),
+        accepts_lost_users: args.accept_lost_users,
         data_bytes_max: job.data_bytes_max,
         compression: compression(config, job),
     }
@@ -236,29 +219,31 @@ fn typed_data_dir(words: &[OsString]) -> Option<&OsStr> {
 }
 
 /// Reads the member's settings for `quorate snapshot restore`, and calls [`announce`].
-pub(super) fn begin(args: &ArgMatches) -> Result<Config, SnapshotError> {
-    let config = config_of_stopped_member(args);
+pub(super) fn begin(args: &RestoreArgs) -> Result<Config, SnapshotError> {
+    let config = args.member.config_of_stopped_member();
     let variable = std::env::var_os("ETCD_DATA_DIR");
-    let typed = args.get_raw("data-dir").and_then(Iterator::last).or(variable.as_deref());
+    let typed = args.member.data_dir().or(variable.as_deref());
     announce(config.as_ref().ok(), typed)?;
     Ok(config?)
 }
 
 /// `config` comes from [`begin`].
 pub(super) async fn run(
-    invocation: &Invocation<'_>,
+    Invocation { place, keyring, job, .. }: &Invocation<'_>,
+    args: &RestoreArgs,
     mut config: Config,
     report: &mut Report,
 ) -> Result<(), SnapshotError> {
-    let Invocation { place, args, keyring, job } = *invocation;
     // A snapshot without a digest cannot be compared with the snapshot of an earlier attempt.
-    let checks_digest = !args.get_flag(SKIP_HASH_CHECK);
+    let checks_digest = !args.flags.skip_hash_check;
     let attempt = match job.signs.is_job() && checks_digest {
         true => begin_attempt(&config, typed_choice(args), false).await?,
         false => RestoreAttempt::default(),
     };
 
-    let archive = match TARGET_FLAGS.iter().any(|flag| args.contains_id(flag)) {
+    let chooses_state =
+        args.to_time.is_some() || args.to_revision.is_some() || args.timeline.is_some();
+    let archive = match chooses_state {
         true if matches!(place, Location::File(path) if path.is_file()) => {
             let action = format!("choose a state in {place}");
             return Err(failed(&action)(io::Error::other(ONE_MOMENT)));
@@ -268,24 +253,26 @@ pub(super) async fn run(
     };
     // An age must mean one time throughout. The archive refuses an invalid text, and names the times that it has.
     let fixed = |text: &String| crate::text::time_ms(text).map_or_else(|_| text.clone(), time_text);
-    let time = args.get_one(TO_TIME).map(fixed);
-    let target = match (&time, args.get_one(TO_REVISION)) {
+    let time = args.to_time.as_ref().map(fixed);
+    let target = match (&time, &args.to_revision) {
         (Some(time), _) => Target::Time(time),
-        (None, Some(revision)) => Target::Revision(*revision),
+        (None, Some(revision)) => Target::Revision(revision.value),
         (None, None) => Target::Newest,
     };
     let source = match &archive {
-        Some(archive) => {
-            RestoreSource::Archive { archive, target, timeline: args.get_one(TIMELINE).copied() }
-        }
+        Some(archive) => RestoreSource::Archive {
+            archive,
+            target,
+            timeline: args.timeline.as_ref().map(|id| id.value),
+        },
         None => RestoreSource::Snapshot { keyring, checks_digest },
     };
     let request = RestoreRequest {
         place,
         source,
-        options: options(args, job, &config),
+        options: options(&args.flags, job, &config),
         successor: job.successor()?,
-        start_command: &start_command(args),
+        start_command: &args.member.start_command(),
     };
     let find_setup = async || discovered_setup(&mut config).await;
     restore::restore(&Terminal, &request, &attempt, find_setup, report).await?;
@@ -295,16 +282,17 @@ pub(super) async fn run(
 
 pub(super) async fn resume(
     invocation: &Invocation<'_>,
+    args: &ResumeArgs,
     report: &mut Report,
 ) -> Result<(), SnapshotError> {
-    let Invocation { args, job, .. } = *invocation;
-    if let Some(&lost) = args.get_one::<u64>(DRY_RUN) {
-        return resume::dry_run(&Terminal, backups(invocation)?, Some(lost), report)
+    let job = invocation.job;
+    if let Some(lost) = args.dry_run {
+        return resume::dry_run(&Terminal, backups(invocation, args)?, Some(lost), report)
             .await
             .map(drop);
     }
-    let chosen = args.get_one::<String>(CHOOSE).map(String::as_str);
-    let config = config_of_stopped_member(args)?;
+    let chosen = args.choose.as_deref();
+    let config = args.member.config_of_stopped_member()?;
     let attempt = match job.signs.is_job() {
         true => begin_attempt(&config, vec!["resume".to_owned()], chosen.is_some()).await?,
         false => RestoreAttempt::default(),
@@ -318,54 +306,50 @@ pub(super) async fn resume(
         compression: compression(&config, job),
     };
     let request = ResumeRequest {
-        backups: backups(invocation)?,
+        backups: backups(invocation, args)?,
         chosen,
         options,
-        start_command: &start_command(args),
+        start_command: &args.member.start_command(),
     };
     resume::resume(&Terminal, &request, &attempt, setup_of(&config)?, report).await?;
     report_auth(&config, job, attempt, report);
     Ok(())
 }
 
-/// Creates the data directory of the member in `config`. `args` has the flags of [`restore_args`] and [`keys::file_arg`].
+/// Creates the data directory of the member in `config`.
 pub(in crate::cli) async fn restore_with(
     place: &Location,
     config: &mut Config,
-    args: &ArgMatches,
+    args: &RestoreFlags,
+    key_file: Option<&KeyFile>,
 ) -> Result<(), SnapshotError> {
-    let keyring = keys::given(args)?;
+    let keyring = keys::given(key_file)?;
     let member = NewMember {
         host: &Terminal,
         setup: discovered_setup(config).await?,
-        options: options(args, &JobSettings::read(args), config),
+        options: options(args, &JobSettings::read(None), config),
         attempt: &RestoreAttempt::default(),
     };
     let bump_revision = member.options.bump_revision;
-    member.restore_snapshot(place, &keyring, !args.get_flag(SKIP_HASH_CHECK)).await?;
+    member.restore_snapshot(place, &keyring, !args.skip_hash_check).await?;
     // Users of these commands expect etcd's default, which keeps the revision.
-    if bump_revision > 0 && args.value_source(BUMP_REVISION) == Some(ValueSource::DefaultValue) {
+    if bump_revision > 0 && args.bump_revision.typed.is_none() {
         super::terminal::warn(&format!(
             "raised the revision by {bump_revision} and compacted the history, so that old watches fail; \
-             --{BUMP_REVISION} 0 keeps both"
+             --bump-revision 0 keeps both"
         ));
     }
     Ok(())
 }
 
 fn backups<'a>(
-    &Invocation { place, args, keyring, job }: &Invocation<'a>,
+    Invocation { place, keyring, job, .. }: &'a Invocation<'_>,
+    args: &ResumeArgs,
 ) -> Result<Backups<'a>, SnapshotError> {
     let unset = || restore_refused(format!("set {OWNER_VARIABLE} to NAMESPACE/NAME"));
     let owner = job.owner()?.ok_or_else(unset)?;
     let living_namesakes = job.living_namesakes.as_ref();
-    Ok(Backups {
-        target: place,
-        owner,
-        keyring,
-        were_seen_alive: args.get_flag(ASK),
-        living_namesakes,
-    })
+    Ok(Backups { target: place, owner, keyring, were_seen_alive: args.ask, living_namesakes })
 }
 
 /// Waits for an earlier attempt of the Job. The other parameters are those of [`RestoreJob`].
@@ -385,11 +369,15 @@ async fn begin_attempt(
 }
 
 /// Returns [`RestoreJob::choice`] for `restore`.
-fn typed_choice(args: &ArgMatches) -> Vec<String> {
-    let typed = |flag: &str| Some(format!("--{flag}={}", args.get_raw(flag)?.next()?.display()));
-    std::iter::once("restore".to_owned())
-        .chain(TARGET_FLAGS.into_iter().filter_map(typed))
-        .collect()
+fn typed_choice(args: &RestoreArgs) -> Vec<String> {
+    let flags = [
+        ("to-time", args.to_time.as_deref().map(OsStr::new)),
+        ("to-revision", args.to_revision.as_ref().and_then(|revision| revision.typed.as_deref())),
+        ("timeline", args.timeline.as_ref().and_then(|id| id.typed.as_deref())),
+    ];
+    let typed =
+        flags.into_iter().filter_map(|(name, text)| Some(format!("--{name}={}", text?.display())));
+    std::iter::once("restore".to_owned()).chain(typed).collect()
 }
 
 async fn discovered_setup(config: &mut Config) -> Result<Setup, SnapshotError> {
@@ -416,37 +404,4 @@ fn restored_auth(Config { member, .. }: &Config) -> Option<bool> {
     let identity = DataDir::identity_at(&fs, path, wal_dir).ok()??;
     let data_dir = DataDir::open_unchanged(fs.clone(), path, wal_dir, identity).ok()?;
     Some(survivor::stored(&data_dir, &fs).ok()?.has_auth)
-}
-
-/// Returns a line for a shell, with each variable and each typed flag of a member.
-fn start_command(args: &ArgMatches) -> String {
-    let mut command = assignments() + "quorate";
-    for flag in config::member_args() {
-        let name = flag.get_id().as_str();
-        let is_typed = args.value_source(name) == Some(ValueSource::CommandLine);
-        if !is_typed || UNREPEATED.contains(&name) {
-            continue;
-        }
-        for value in args.get_raw(name).into_iter().flatten() {
-            let word = shell_word(value.as_bytes()).expect("an argument cannot contain a NUL");
-            command.push_str(&format!(" --{name}={word}"));
-        }
-    }
-    command
-}
-
-/// Returns the environment variables that have set a member's flags, as assignments that precede a command.
-///
-/// Without them, a member that is started in another shell would create an empty store in the default directory. They
-/// cannot become flags, because a member refuses a flag whose variable is set too.
-fn assignments() -> String {
-    let set: HashMap<String, String> = variables().filter(|(_, value)| !value.is_empty()).collect();
-    let mut assignments = String::new();
-    for (flag, variable) in config::member_variables() {
-        if let Some(value) = set.get(&variable).filter(|_| !UNREPEATED.contains(&flag)) {
-            let word = shell_word(value.as_bytes()).expect("a variable cannot contain a NUL");
-            assignments.push_str(&format!("{variable}={word} "));
-        }
-    }
-    assignments
 }

@@ -3,17 +3,17 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use clap::{Arg, ArgMatches, Command};
+use clap::Args;
 use quorate_proto::jobs::{BumpHashes, Report, WarningKind};
 
 use super::download::Endpoints;
+use super::invocation::{ConnectionFlags, Invocation, SNAPSHOT_HELP};
+use super::plaintext::{self, Guard};
 use super::report::write_result;
 use super::terminal::{Terminal, warn};
-use super::{
-    Guard, Invocation, archive, connection_args, convert, credentials, flag, keys, place, plaintext,
-};
-use crate::cli::ctl::login;
-use crate::storage::backup::Image;
+use super::{archive, convert, keys};
+use crate::cli::common::flags::ArgForms as _;
+use crate::storage::backup::{EtcdVersion, Image};
 use crate::tools::backup::archive::{Linking, find_linking, is_inner_base};
 use crate::tools::backup::commands::delete::{self, ArchiveChoice, DeleteRequest};
 use crate::tools::backup::commands::error::{SnapshotError, failed};
@@ -30,72 +30,87 @@ const SHARED_MODE: u32 = 0o644;
 const KEPT_SUFFIX: &str = ".previous";
 const KEPT_MAX: usize = 1000;
 const OTHER_NAME: &str = "give another name, or first remove it with `quorate snapshot delete`";
-const ACCEPT_STALE: &str = "accept-stale";
+const STALE_HELP: &str =
+    "Exit with 0 instead of 3 if no quorum confirms that the snapshot is current";
 
-pub(super) fn command() -> Command {
-    let folder = |name: &'static str| {
-        Arg::new(name).long(name).value_name("DIR").value_parser(clap::value_parser!(PathBuf))
-    };
-    Command::new("save")
-        .about("Saves the keys and leases of a running cluster")
-        .after_help("Example:\n  quorate snapshot save saved.db --endpoints http://10.0.0.1:2379")
-        .arg(place("A new file, or a URL like s3://bucket/name (also gs:// and az://)"))
-        .arg(result_flag("Also write revision, keys and size to this file, as JSON"))
-        .arg(
-            archive::flag(
-                "Also record the snapshot as a base of this archive, and merge old chunks",
-            )
-            .conflicts_with("data-dir"),
-        )
-        .arg(convert::version_flag().conflicts_with("archive"))
-        .arg(accept_stale_arg())
-        .args(connection_args())
-        .arg(
-            folder("data-dir")
-                .help("Save the readable keys of a stopped member, whose files may be corrupt"),
-        )
-        .arg(folder("wal-dir").requires("data-dir").help("The directory of its WAL"))
+/// Saves the keys and leases of a running cluster
+#[derive(Args)]
+#[group(skip)]
+#[command(
+    after_help = "Example:\n  quorate snapshot save saved.db --endpoints http://10.0.0.1:2379"
+)]
+pub(super) struct SaveArgs {
+    /// A new file, or a URL like s3://bucket/name (also gs:// and az://)
+    #[arg(value_name = "SNAPSHOT")]
+    pub(super) place: String,
+    /// Also write revision, keys and size to this file, as JSON
+    #[arg(long, value_name = "FILE")]
+    pub(super) result: Option<String>,
+    /// Also record the snapshot as a base of this archive, and merge old chunks
+    #[arg(long, conflicts_with = "data_dir")]
+    archive: Option<String>,
+    #[arg(long, value_name = "VERSION", value_parser = str::parse::<EtcdVersion>)]
+    #[arg(help = convert::VERSION_HELP, conflicts_with = "archive")]
+    etcd_version: Option<EtcdVersion>,
+    #[arg(long, switch(), help = STALE_HELP)]
+    accept_stale: bool,
+    #[command(flatten)]
+    connection: ConnectionFlags,
+    /// Save the readable keys of a stopped member, whose files may be corrupt
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// The directory of its WAL
+    #[arg(long, value_name = "DIR", requires = "data_dir")]
+    wal_dir: Option<PathBuf>,
 }
 
-pub(super) fn delete_command() -> Command {
-    Command::new("delete")
-        .about("Deletes a snapshot in an object store, or a file")
-        .after_help("Example:\n  quorate snapshot delete s3://bucket/saved/monday.db --archive s3://bucket/archive")
-        .arg(place("A file, or a URL like s3://bucket/name"))
-        .arg(archive::flag("The snapshot's archive, if the command cannot find it; `none` skips all checks"))
-        .arg(result_flag("Also write any warning to this file, as JSON"))
+/// Deletes a snapshot in an object store, or a file
+#[derive(Args)]
+#[group(skip)]
+#[command(
+    after_help = "Example:\n  quorate snapshot delete s3://bucket/saved/monday.db --archive s3://bucket/archive"
+)]
+pub(super) struct DeleteArgs {
+    #[arg(value_name = "SNAPSHOT", help = SNAPSHOT_HELP)]
+    pub(super) place: String,
+    /// The snapshot's archive, if the command cannot find it; `none` skips all checks
+    #[arg(long)]
+    archive: Option<String>,
+    /// Also write any warning to this file, as JSON
+    #[arg(long, value_name = "FILE")]
+    pub(super) result: Option<String>,
 }
 
-pub(in crate::cli) fn accept_stale_arg() -> Arg {
-    flag(
-        ACCEPT_STALE,
-        "Exit with 0 instead of 3 if no quorum confirms that the snapshot is current",
-    )
-}
-
-fn result_flag(help: &'static str) -> Arg {
-    Arg::new("result").long("result").value_name("FILE").help(help)
+/// The flags of `ctl snapshot save`.
+#[derive(Args)]
+#[group(skip)]
+pub(in crate::cli) struct SaveFileFlags {
+    #[arg(long, switch(), help = STALE_HELP)]
+    accept_stale: bool,
+    #[arg(long, optional_switch(), help = plaintext::ENCRYPT_HELP)]
+    encrypt: Option<bool>,
 }
 
 pub(super) async fn run(
-    &Invocation { place, args, keyring, job }: &Invocation<'_>,
+    Invocation { place, keyring, guard, job }: &Invocation<'_>,
+    args: &SaveArgs,
     report: &mut Report,
 ) -> Result<(), SnapshotError> {
-    let folder = |name| args.get_one::<PathBuf>(name).map(PathBuf::as_path);
     let login;
     let endpoints;
-    let source = if let Some(data_dir) = folder("data-dir") {
+    let source = if let Some(data_dir) = &args.data_dir {
         // The flags for a connection have no effect, but one of them may be meant to encrypt.
-        login::read(args).map_or(Ok(()), |unused| keys::refuse_in_tls_flags(&unused, ""))?;
-        SaveSource::Stopped { data_dir, wal_dir: folder("wal-dir") }
+        let unused = args.connection.login.credentials();
+        unused.map_or(Ok(()), |unused| keys::refuse_in_tls_flags(&unused, ""))?;
+        SaveSource::Stopped { data_dir, wal_dir: args.wal_dir.as_deref() }
     } else {
-        login = credentials(args)?;
-        let urls: &String = args.get_one("endpoints").expect("it has a default");
+        login = args.connection.credentials()?;
+        let urls = &args.connection.endpoints;
         endpoints = Endpoints { urls, credentials: &login, time_limit: None };
         SaveSource::Running(&endpoints)
     };
-    let archive = archive::of_flag(args, place, keyring)?;
-    if let Some(guard) = Guard::of(args, keyring, job) {
+    let archive = archive::of_flag(args.archive.as_deref(), place, keyring)?;
+    if let Some(guard) = guard {
         guard.check(place).await?;
     }
     let request = SaveRequest {
@@ -104,7 +119,7 @@ pub(super) async fn run(
         archive: archive.as_ref(),
         keyring,
         mode: if job.is_readable_by_all { SHARED_MODE } else { PRIVATE_MODE },
-        etcd_version: args.get_one(convert::VERSION).copied(),
+        etcd_version: args.etcd_version,
         owner: job.owner()?,
         lineage: &job.lineage,
         signs: job.signs,
@@ -115,7 +130,7 @@ pub(super) async fn run(
 
     // A stale snapshot stays, because it may be the last copy. But a scheduler sees only the exit code, and must not
     // count it as a backup. No quorum can confirm the files of a stopped member, so their user has asked for such a copy.
-    let accepts_stale = args.get_flag(ACCEPT_STALE) || folder("data-dir").is_some();
+    let accepts_stale = args.accept_stale || args.data_dir.is_some();
     if report.warns_of(WarningKind::PossiblyStale) && !accepts_stale && job.refuses_stale() {
         let has_flags = !job.signs.is_job();
         return Err(SnapshotError::Stale { place: place.to_string(), has_flags });
@@ -124,11 +139,13 @@ pub(super) async fn run(
 }
 
 pub(super) async fn delete(
-    &Invocation { place, args, keyring, job }: &Invocation<'_>,
+    Invocation { place, keyring, job, .. }: &Invocation<'_>,
+    args: &DeleteArgs,
     report: &mut Report,
 ) -> Result<(), SnapshotError> {
-    let is_ignored = args.get_one::<String>("archive").is_some_and(|text| text == "none");
-    let named = if is_ignored { None } else { archive::of_flag(args, place, keyring)? };
+    let is_ignored = args.archive.as_deref() == Some("none");
+    let named =
+        if is_ignored { None } else { archive::of_flag(args.archive.as_deref(), place, keyring)? };
     let archive = match &named {
         Some(archive) => ArchiveChoice::Named(archive),
         None if is_ignored => ArchiveChoice::Ignored,
@@ -148,18 +165,17 @@ fn hash_bump(image: &Image) -> Result<Option<BumpHashes>, SnapshotError> {
 /// Saves a snapshot to a file, and replaces the file if there is one. Returns the version of the server.
 ///
 /// A key in the environment encrypts the file. After any error but [`SnapshotError::Stale`], the old file is unchanged.
-/// `args` has the flags of [`accept_stale_arg`] and [`plaintext::encrypt_arg`].
 pub(in crate::cli) async fn save_file(
     path: &Path,
     endpoints: &Endpoints<'_>,
-    args: &ArgMatches,
+    args: &SaveFileFlags,
 ) -> Result<String, SnapshotError> {
     Location::check_local(path)?;
     let keyring = keys::of_variable()?;
     keys::refuse_in_tls_flags(endpoints.credentials, endpoints.urls)?;
     let place = Location::File(path.to_owned());
-    let guard = Guard::Ctl.unless_needless(args, &keyring);
-    plaintext::check_key(args, &keyring, guard)?;
+    let guard = Guard::Ctl.unless_needless(args.encrypt, &keyring);
+    plaintext::check_key(args.encrypt, &keyring, guard)?;
     if let Some(guard) = guard {
         guard.check(&place).await?;
     }
@@ -188,7 +204,7 @@ pub(in crate::cli) async fn save_file(
     }
     part.replace(path)?;
     mark(&Terminal, path, &manifest, &mut Report::default());
-    if manifest.may_be_stale && !args.get_flag(ACCEPT_STALE) {
+    if manifest.may_be_stale && !args.accept_stale {
         return Err(SnapshotError::Stale { place: place.to_string(), has_flags: true });
     }
     Ok(version)

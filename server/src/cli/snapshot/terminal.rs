@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::cli::unless_closed;
+use crate::cli::common::output::unless_closed;
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
 use crate::text::size;

@@ -5,42 +5,46 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use clap::{ArgMatches, Command};
+use clap::Args;
 use quorate_proto::etcdserverpb::ResponseHeader;
 use quorate_proto::insightpb::{UsageRequest, UsageResponse};
 
-use super::place;
+use super::invocation::{Invocation, SNAPSHOT_HELP};
 use super::terminal::Terminal;
-use crate::cli::ctl::usage::{self, Source, Usage};
-use crate::cli::ctl::{Failure, etcdutl};
+use crate::cli::common::failure::Failure;
+use crate::cli::common::flags::ArgForms as _;
+use crate::cli::common::usage::{self, UsageFlags};
 use crate::logic::mvcc::{KeyRows, Row, RowKey, stored};
 use crate::logic::usage::Tally;
 use crate::storage::backup::{Image, ImageError};
 use crate::tools::backup::archive::Archive;
 use crate::tools::backup::commands::error::{SnapshotError, failed};
 use crate::tools::backup::commands::snapshots::{fetch, open};
-use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::Location;
+use crate::tools::client::usage::{Source, Usage};
 
-pub(super) fn command() -> Command {
-    Command::new("usage")
-        .about("Shows which prefixes and keys take the space in a snapshot, also one of etcd")
-        .after_help("Example:\n  quorate snapshot usage saved.db")
-        .arg(place("A file, or a URL like s3://bucket/name"))
-        .args(usage::shared_args())
-        .arg(etcdutl::write_out().help("Output format: simple or json"))
+/// Shows which prefixes and keys take the space in a snapshot, also one of etcd
+#[derive(Args)]
+#[group(skip)]
+#[command(after_help = "Example:\n  quorate snapshot usage saved.db")]
+pub(super) struct UsageArgs {
+    #[arg(value_name = "SNAPSHOT", help = SNAPSHOT_HELP)]
+    pub(super) place: String,
+    #[command(flatten)]
+    usage: UsageFlags,
+    /// Output format: simple or json
+    #[arg(long, short, text("simple"), value_name = "FORMAT")]
+    write_out: String,
 }
 
 pub(super) async fn run(
-    place: &Location,
-    args: &ArgMatches,
-    keyring: &Keyring,
+    Invocation { place, keyring, .. }: &Invocation<'_>,
+    args: &UsageArgs,
 ) -> Result<(), SnapshotError> {
     let refused = |reason: String| failed("show the usage")(io::Error::other(reason));
     let explain = |failure: Failure| refused(failure.to_string());
-    let request = usage::request(args).map_err(explain)?;
-    let format: &String = args.get_one("write-out").expect("it has a default");
-    let print = usage::printer(format).map_err(explain)?;
+    let request = args.usage.request().map_err(explain)?;
+    let print = usage::printer(&args.write_out).map_err(explain)?;
 
     if Archive::find(place, keyring.clone()).await.is_some() {
         return Err(refused(format!("{place} is a directory or an archive; name a snapshot file")));

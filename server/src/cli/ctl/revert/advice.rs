@@ -1,16 +1,13 @@
 //! Prints the next steps of `revert` and `undelete` on standard error, as commands that a shell takes unchanged.
 
 use std::collections::BTreeSet;
-use std::os::unix::ffi::OsStrExt as _;
 
 use bytes::Bytes;
-use clap::ArgMatches;
-use clap::parser::ValueSource;
 use quorate_proto::shell::shell_word;
 
-use super::super::args::{globals, is_set};
-use super::super::{Failure, say};
-use super::with_remedy;
+use super::source::SourceFlags;
+use crate::cli::common::failure::{Failure, say};
+use crate::cli::ctl::options::Options;
 use crate::text::{self, counted, percent, size};
 use crate::tools::client::FailoverClient;
 use crate::tools::undo::{
@@ -19,11 +16,13 @@ use crate::tools::undo::{
 
 /// A message names at most this many reasons or keys.
 const NAMED_MAX: usize = 10;
-/// These flags are not repeated, because they are secret or concern only the output.
-const UNREPEATED: [&str; 5] = ["password", "auth-jwt-token", "write-out", "hex", "debug"];
 
 pub(in crate::cli::ctl) struct Advisor<'a> {
-    args: &'a ArgMatches,
+    source: &'a SourceFlags,
+    /// The flags that lead to the cluster, each after a space.
+    connection: &'a str,
+    /// Whether the command has `--yes`.
+    is_writing: bool,
     /// The name for a snapshot.
     file: String,
     /// Whether the user was asked to save that snapshot, which later commands then read.
@@ -31,12 +30,17 @@ pub(in crate::cli::ctl) struct Advisor<'a> {
 }
 
 impl<'a> Advisor<'a> {
-    pub(in crate::cli::ctl) fn new(args: &'a ArgMatches, revision: i64) -> Self {
+    pub(in crate::cli::ctl) fn new(
+        options: &'a Options,
+        source: &'a SourceFlags,
+        is_writing: bool,
+        revision: i64,
+    ) -> Self {
         // An earlier snapshot of this revision may have more history.
         let mut names = (revision..).map(|number| format!("undo-{number}.db"));
         let file =
             names.find(|name| !std::path::Path::new(name).exists()).expect("a directory is finite");
-        Self { args, file, has_snapshot: false }
+        Self { source, connection: &options.repeated_flags, is_writing, file, has_snapshot: false }
     }
 
     /// Returns the failure for a harmful plan. The snapshot comes first, because compaction goes on meanwhile.
@@ -57,7 +61,7 @@ impl<'a> Advisor<'a> {
             percent(store_bytes, quota_bytes),
             size(quota_bytes)
         ));
-        if !is_set(self.args, "yes") {
+        if !self.is_writing {
             say(&self.snapshot());
         }
     }
@@ -91,8 +95,10 @@ impl<'a> Advisor<'a> {
         say(&format!("Watching the objects for {} s.", WATCH_TIME.as_secs()));
         let remedy =
             "; the objects were written, but not watched; repeat the command to check them";
-        let Watched { taken, limitation } =
-            written.watch(client).await.map_err(|error| with_remedy(error.into(), remedy))?;
+        let Watched { taken, limitation } = written
+            .watch(client)
+            .await
+            .map_err(|error| Failure::from(error).with_remedy(remedy))?;
         if let Some(reason) = limitation {
             say(&format!(
                 "Warning: the dependents of the written objects were not checked, because {reason}. Check with \
@@ -122,8 +128,7 @@ impl<'a> Advisor<'a> {
         self.has_snapshot = true;
         format!(
             "Save the history now, before a compaction removes it. The next steps read this file:\n  quorate ctl snapshot save {}{}",
-            self.file,
-            self.connection()
+            self.file, self.connection
         )
     }
 
@@ -136,8 +141,8 @@ impl<'a> Advisor<'a> {
     }
 
     fn command(&self, step: &Step) -> String {
-        let store = self.given(["etcd-prefix"]) + &self.connection();
-        let backup = self.given(["source", "source-cluster", "timeline", "backup-key-file"]);
+        let store = self.source.typed_root() + self.connection;
+        let backup = self.source.typed_backup();
         let snapshot = self.has_snapshot.then(|| format!(" --source={}", self.file));
         match step {
             Step::Undelete { selection, window, is_compacted } => {
@@ -164,32 +169,6 @@ impl<'a> Advisor<'a> {
                 )
             }
         }
-    }
-
-    /// Returns the flags that lead to the cluster. A flag beside its environment variable would be an error.
-    fn connection(&self) -> String {
-        let globals = globals();
-        let has_variable = |name: &str| {
-            let variable = format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"));
-            std::env::var_os(variable).is_some_and(|value| !value.is_empty())
-        };
-        let names = globals.iter().map(|flag| flag.get_id().as_str());
-        self.given(names.filter(|name| !UNREPEATED.contains(name) && !has_variable(name)))
-    }
-
-    /// Returns those flags that the user has typed, each after a space.
-    fn given<'b>(&self, names: impl IntoIterator<Item = &'b str>) -> String {
-        let is_typed = |name: &&str| self.args.value_source(name) == Some(ValueSource::CommandLine);
-        let flag = |name: &str| {
-            let values =
-                self.args.get_raw(name).into_iter().flatten().map(|value| value.as_bytes());
-            let mut value = values.collect::<Vec<_>>().join(&b',');
-            if name == "user" {
-                value.truncate(value.iter().position(|byte| *byte == b':').unwrap_or(value.len()));
-            }
-            format!(" --{name}={}", word(value))
-        };
-        names.into_iter().filter(is_typed).map(flag).collect()
     }
 }
 

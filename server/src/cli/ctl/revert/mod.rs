@@ -5,17 +5,20 @@ pub(super) mod report;
 pub(super) mod source;
 pub(super) mod summary;
 
+use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 
-use clap::{Arg, ArgMatches};
+use bytes::Bytes;
+use clap::Args;
 use quorate_proto::input::is_age;
 
 use self::advice::Advisor;
 use self::report::{Line, Note, Totals};
-use super::args::{all, flag, integer, is_set, words};
+use self::source::SourceFlags;
 use super::client::Client;
-use super::output::Output;
-use super::{Failure, say};
+use crate::cli::common::failure::{Failure, say};
+use crate::cli::common::flags::{ArgForms as _, CommandForms as _, Sourced, WithSource};
+use crate::cli::common::output::Output;
 use crate::text::time_ms;
 use crate::tools::backup::archive::{Target, time_text};
 use crate::tools::undo::{
@@ -23,28 +26,46 @@ use crate::tools::undo::{
     Writer,
 };
 
-/// Returns the flags that choose a time and a source.
-pub(super) fn args() -> impl Iterator<Item = Arg> {
-    let time = Arg::new("to-time")
-        .long("to-time")
-        .value_name("TIME")
-        .value_parser(time_ms)
-        .allow_hyphen_values(true)
-        .help("Give the keys the values and leases of this time; needs an archive as --source");
-    [force_arg(), time].into_iter().chain(source::args())
+pub(super) const FORCE_HELP: &str =
+    "Write Kubernetes objects even if that may harm the API server, a volume or another object";
+
+/// Puts keys back to an earlier revision or time. Writes only with --yes
+#[derive(Args)]
+#[group(skip)]
+#[command(operands("[KEY]..."))]
+#[command(after_help = "Example:\n  \
+    quorate ctl revert --prefix /app/ --to-revision 42\n  \
+    quorate ctl revert --prefix /app/ --to-time '10m ago' --source s3://bucket/archive --yes")]
+pub(super) struct RevertArgs {
+    #[arg(words())]
+    words: Vec<Bytes>,
+    /// Revert the keys that begin with this prefix
+    #[arg(long, text(""))]
+    prefix: OsString,
+    /// Revert all keys, instead of a prefix
+    #[arg(long, switch())]
+    all_keys: bool,
+    /// Give the keys the values and leases of this revision
+    #[arg(long, revision())]
+    to_revision: i64,
+    /// Leave keys alone that changed after this revision
+    #[arg(long, revision())]
+    from_revision: i64,
+    /// Write the changes, after showing them
+    #[arg(long, switch())]
+    yes: bool,
+    #[arg(long, switch(), help = FORCE_HELP)]
+    force: bool,
+    /// Give the keys the values and leases of this time; needs an archive as --source
+    #[arg(long, value_name = "TIME", value_parser = WithSource(time_ms), allow_hyphen_values = true)]
+    to_time: Option<Sourced<i64>>,
+    #[command(flatten)]
+    source: SourceFlags,
 }
 
-pub(super) fn force_arg() -> Arg {
-    flag(
-        "force",
-        "Write Kubernetes objects even if that may harm the API server, a volume or another object",
-    )
-}
-
-pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
-    let output =
-        Output { is_report: is_set(args, "yes"), ..client.options.output }.check::<Line<'_>>()?;
-    let time = args.get_one::<i64>("to-time").map(|time_ms| time_text(*time_ms));
+pub(super) async fn run(client: &Client, args: &RevertArgs) -> Result<(), Failure> {
+    let output = Output { is_report: args.yes, ..client.options.output }.check::<Line<'_>>()?;
+    let time = args.to_time.as_ref().map(|time_ms| time_text(time_ms.value));
     let request = request(args, time.as_deref()).await.map_err(unwritten)?;
     let age_advice = advice_for_age(args, time.as_deref()).unwrap_or_default();
 
@@ -55,7 +76,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     let mut take = |change: &Change, obstacle: Option<Obstacle>| {
         totals.print(output, change, obstacle.as_ref())?;
         added_bytes += if obstacle.is_none() { change.added_bytes() } else { 0 };
-        if obstacle.is_none() && is_set(args, "yes") {
+        if obstacle.is_none() && args.yes {
             spool.push(change)?;
         }
         Ok::<_, Failure>(())
@@ -65,7 +86,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     totals.from_revision = from_revision;
     totals.to_revision = to_revision;
     print_plan(output, &plan, &notes, &mut totals)?;
-    let mut advisor = Advisor::new(args, revision);
+    let mut advisor = Advisor::new(&client.options, &args.source, args.yes, revision);
     if let Some(refusal) = refusal {
         return Err(advisor.refuse(&refusal));
     }
@@ -75,7 +96,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     if totals.has_hazard {
         advisor.explain_skips(true);
     }
-    if !is_set(args, "yes") {
+    if !args.yes {
         output.print(&totals)?;
         if totals.planned > 0 {
             say(&format!(
@@ -104,7 +125,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
             "; the revert is incomplete, and its last transaction may still take effect; \
              to continue, repeat the command with --from-revision {from_revision}{age_advice}"
         );
-        with_remedy(failure, &remedy)
+        failure.with_remedy(&remedy)
     })?;
     printed?;
     advisor.watch(&client.failover, &objects, totals.skipped).await?;
@@ -132,8 +153,8 @@ fn print_plan(
 }
 
 /// Returns how to repeat a command whose `--to-time` is an age. The same age would later mean another state.
-fn advice_for_age(args: &ArgMatches, time: Option<&str>) -> Option<String> {
-    let given = args.get_raw("to-time")?.next_back()?.to_str()?;
+fn advice_for_age(args: &RevertArgs, time: Option<&str>) -> Option<String> {
+    let given = args.to_time.as_ref()?.typed.as_ref()?.to_str()?;
     let time = time.filter(|_| is_age(given))?;
     Some(format!(", and replace the age by --to-time {time}"))
 }
@@ -142,27 +163,17 @@ fn advice_for_age(args: &ArgMatches, time: Option<&str>) -> Option<String> {
 pub(super) fn unwritten(failure: Failure) -> Failure {
     let remedy = "; the user needs read permission on the whole prefix";
     let remedy = if failure.is_caused_by(DENIED) { remedy } else { "" };
-    with_remedy(failure, &format!("{remedy}; nothing was written"))
-}
-
-/// Extends the reason. A usage error and a closed pipe stay as they are.
-pub(super) fn with_remedy(failure: Failure, remedy: &str) -> Failure {
-    match failure {
-        Failure::Command { code, reason } if !reason.is_empty() => {
-            Failure::new(code, reason + remedy)
-        }
-        other => other,
-    }
+    failure.with_remedy(&format!("{remedy}; nothing was written"))
 }
 
 async fn request<'a>(
-    args: &ArgMatches,
+    args: &RevertArgs,
     time: Option<&'a str>,
 ) -> Result<RevertRequest<'a>, Failure> {
     // An unset shell variable must not select the whole store.
-    let prefix = all(args, "prefix").pop().unwrap_or_default().into_vec();
-    let keys = words(args);
-    let selection = match (prefix.is_empty(), is_set(args, "all-keys"), keys.is_empty()) {
+    let prefix = args.prefix.clone().into_vec();
+    let keys = args.words.clone();
+    let selection = match (prefix.is_empty(), args.all_keys, keys.is_empty()) {
         (false, false, true) | (true, true, true) => Selection::Prefix(prefix.into()),
         (true, false, false) if keys.iter().all(|key| !key.is_empty()) => {
             Selection::Keys(keys.into_iter().collect())
@@ -174,8 +185,8 @@ async fn request<'a>(
         }
     };
 
-    let has_source = args.contains_id("source");
-    let to_revision = integer(args, "to-revision");
+    let has_source = args.source.source.is_some();
+    let to_revision = args.to_revision;
     let target = match (to_revision, time) {
         (1.., None) => Target::Revision(to_revision),
         (0, Some(time)) => Target::Time(time),
@@ -186,33 +197,36 @@ async fn request<'a>(
         }
     };
     // The revisions of a backup may be those of another cluster.
-    let from_revision = integer(args, "from-revision");
+    let from_revision = args.from_revision;
     if from_revision != 0 && from_revision < if has_source { 1 } else { to_revision } {
         return Err(Failure::arguments("--from-revision must not be less than --to-revision"));
     }
-    let backup = source::open(args).await?;
+    let backup = args.source.open().await?;
     Ok(RevertRequest {
         selection,
         target,
         from_revision,
-        root: source::root(args),
+        root: args.source.root(),
         backup,
-        source_clusters: source::clusters(args),
-        is_forced: is_set(args, "force"),
-        is_dry_run: !is_set(args, "yes"),
+        source_clusters: args.source.clusters(),
+        is_forced: args.force,
+        is_dry_run: !args.yes,
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::FromArgMatches as _;
+
     use super::*;
 
     #[test]
     fn advice_replaces_an_age_by_its_time() {
         const TIME: &str = "2026-12-28T13:28:27.000Z";
         let advice = |given| {
-            let command = clap::Command::new("revert").args(args());
-            advice_for_age(&command.get_matches_from(["revert", "--to-time", given]), Some(TIME))
+            let command = RevertArgs::augment_args(clap::Command::new("revert"));
+            let matches = command.get_matches_from(["revert", "--to-time", given]);
+            advice_for_age(&RevertArgs::from_arg_matches(&matches).unwrap(), Some(TIME))
         };
         assert!(advice("10m ago").unwrap().ends_with(&format!("--to-time {TIME}")));
         assert_eq!(advice("2026-12-28 13:28:27 UTC"), None);

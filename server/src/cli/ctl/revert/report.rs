@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use super::super::Failure;
-use super::super::encode::{Json, quote};
-use super::super::output::{Format, Output, Reply, Text};
+use crate::cli::common::encode::{Json, quote};
+use crate::cli::common::failure::Failure;
+use crate::cli::common::output::{Format, Output, Reply, Text};
 use crate::tools::undo::{Change, Obstacle};
 
 pub(in crate::cli::ctl) const FORMATS: &[Format] = &[Format::Simple, Format::Json];

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::super::Failure;
-use super::super::output::{Format, Output};
 use super::report::{Line, Note};
+use crate::cli::common::failure::Failure;
+use crate::cli::common::output::{Format, Output};
 use crate::text::{self, counted};
 
 #[derive(Clone, Copy)]

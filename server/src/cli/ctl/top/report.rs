@@ -1,9 +1,6 @@
 //! The rows of `top` in their order, and their form as JSON.
 
-use super::screen;
-use crate::cli::ctl::encode::Json;
-use crate::cli::ctl::output::{Format, Reply, Text};
-use crate::cli::ctl::terminal;
+use crate::cli::common::encode::Json;
 use crate::member::load::{ClientName, Counts, Dimension, Measure, Row, Tree, rank};
 use crate::text::escaped;
 use crate::tools::client::load::{Absence, ClusterLoad, MemberLoad, WindowLoad};
@@ -40,16 +37,8 @@ impl<'a> Report<'a> {
         });
         Self { load, order, windows: windows.collect() }
     }
-}
 
-impl Reply for Report<'_> {
-    const FORMATS: &'static [Format] = &[Format::Simple, Format::Json];
-
-    fn simple(&self, text: &mut Text) {
-        screen::page(self, terminal::columns()).iter().for_each(|line| text.line(line));
-    }
-
-    fn json(&self, _hex: bool) -> Json {
+    pub(super) fn to_json(&self) -> Json {
         Json::object([
             ("members", Json::list(&self.load.members, member_json)),
             ("has_member_list", self.load.has_member_list.into()),

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::report::{RankedTree, RankedWindow, Report};
-use crate::cli::ctl::terminal;
+use crate::cli::common::terminal;
 use crate::member::load::{ClientName, Counts, Dimension, Measure};
 use crate::text::{escaped, key, quote};
 use crate::tools::client::CallError;
@@ -287,7 +287,7 @@ fn shortened(text: &str, width: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::ctl::output::Reply as _;
+    use crate::cli::common::output::Reply as _;
     use crate::member::load::{Batch, Name};
     use crate::tools::client::load::{Absence, MemberLoad, WindowLoad};
 

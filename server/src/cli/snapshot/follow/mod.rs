@@ -12,7 +12,7 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use clap::{Arg, ArgMatches};
+use clap::Args;
 use futures_util::future::{FusedFuture as _, LocalBoxFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -24,7 +24,7 @@ use tracing::level_filters::LevelFilter;
 use self::records::Records;
 use self::source::{Reader, Source};
 use self::status::Faults;
-use super::{Guard, Invocation, credentials};
+use super::invocation::{ConnectionFlags, DIRECTORY_HELP, Invocation};
 use crate::config;
 use crate::telemetry::{self, LogConfig, LogDialect, LogFormat, LogOutput};
 use crate::tools::backup::archive::{Archive, ArchiveError, now_ms, random, survey};
@@ -36,32 +36,38 @@ use crate::tools::client::{Credentials, split_endpoints};
 /// Together with [`records::DELAY_MAX`], shorter than the 30 s between SIGTERM and SIGKILL in Kubernetes.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 
-pub(super) fn args() -> [Arg; 2] {
+/// Archives every revision of a running cluster, until it is stopped
+#[derive(Args)]
+#[group(skip)]
+#[command(
+    after_help = "Example:\n  quorate snapshot follow s3://bucket/archive --endpoints http://10.0.0.1:2379"
+)]
+pub(super) struct FollowArgs {
+    #[arg(value_name = "ARCHIVE", help = DIRECTORY_HELP)]
+    pub(super) place: String,
+    /// Time between two chunks, from 100ms to 10s
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = interval)]
+    interval: Duration,
+    /// Serve /metrics and /status at this address
+    #[arg(long, value_name = "HOST:PORT")]
+    listen: Option<String>,
+    #[command(flatten)]
+    connection: ConnectionFlags,
+}
+
+fn interval(text: &str) -> Result<Duration, &'static str> {
     let allowed = Duration::from_millis(100)..=Duration::from_secs(10);
-    let interval = move |text: &str| {
-        let interval = config::duration(text).filter(|interval| allowed.contains(interval));
-        interval.ok_or("expected a time from 100ms to 10s")
-    };
-    [
-        Arg::new("interval")
-            .long("interval")
-            .value_name("DURATION")
-            .default_value("5s")
-            .value_parser(interval)
-            .help("Time between two chunks, from 100ms to 10s"),
-        Arg::new("listen")
-            .long("listen")
-            .value_name("HOST:PORT")
-            .help("Serve /metrics and /status at this address"),
-    ]
+    let interval = config::duration(text).filter(|interval| allowed.contains(interval));
+    interval.ok_or("expected a time from 100ms to 10s")
 }
 
 pub(super) async fn run(
-    &Invocation { place: location, args, keyring, job }: &Invocation<'_>,
+    Invocation { place: location, keyring, guard, job }: &Invocation<'_>,
+    args: &FollowArgs,
 ) -> Result<(), SnapshotError> {
-    let credentials = credentials(args)?;
-    let endpoints =
-        endpoints(args, &credentials).await.map_err(io::Error::other).map_err(failed("connect"))?;
+    let credentials = args.connection.credentials()?;
+    let endpoints = endpoints(&args.connection.endpoints, &credentials).await;
+    let endpoints = endpoints.map_err(io::Error::other).map_err(failed("connect"))?;
     let archive = archive_at(location, keyring)?;
     let owner = job.owner()?;
     let mut signals = Signals {
@@ -69,7 +75,7 @@ pub(super) async fn run(
         interrupt: signal(SignalKind::interrupt()).map_err(failed("start"))?,
     };
     let mut listener = None;
-    if let Some(address) = args.get_one::<String>("listen") {
+    if let Some(address) = &args.listen {
         let bound = TcpListener::bind(address.as_str()).await;
         listener = Some(bound.map_err(failed(&format!("listen on {address}")))?);
     }
@@ -84,12 +90,10 @@ pub(super) async fn run(
     let _ = telemetry::init_logs(&log, None);
 
     let clocks = Clocks(Instant::now());
-    let interval: &Duration = args.get_one("interval").expect("it has a default");
-    let archiver = Archiver::new(clocks.now(), interval.as_millis() as i64, Box::new(random));
+    let archiver = Archiver::new(clocks.now(), args.interval.as_millis() as i64, Box::new(random));
     let archiver = RefCell::new(archiver);
     let faults = Faults::new(job.report_file.is_some());
-    let records =
-        Records::new(&archive, location, owner, &job.lineage, Guard::of(args, keyring, job));
+    let records = Records::new(&archive, location, owner, &job.lineage, *guard);
     let mut recorded = pin!(records.complete().fuse());
     let mut driver = Driver {
         faults: &faults,
@@ -121,9 +125,8 @@ pub(super) async fn run(
 }
 
 /// Refuses mistakes that no retry would fix.
-async fn endpoints(args: &ArgMatches, credentials: &Credentials) -> Result<Vec<String>, String> {
-    let endpoints: &String = args.get_one("endpoints").expect("it has a default");
-    let endpoints: Vec<String> = split_endpoints(endpoints).map(str::to_owned).collect();
+async fn endpoints(urls: &str, credentials: &Credentials) -> Result<Vec<String>, String> {
+    let endpoints: Vec<String> = split_endpoints(urls).map(str::to_owned).collect();
     for endpoint in &endpoints {
         credentials.check(endpoint).await?;
     }

@@ -7,12 +7,12 @@ use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
 };
 
-use crate::cli::unless_closed;
+use super::output::unless_closed;
 
 const LINE_BYTES_MAX: u64 = 4096;
 
 /// An unset shell variable must not create a user that any client can log in as.
-pub(super) const EMPTY: &str = "the password is empty, so nothing was changed; give a password, or for a user who logs in \
+pub(crate) const EMPTY: &str = "the password is empty, so nothing was changed; give a password, or for a user who logs in \
     only by certificate, use `user add --no-password`";
 /// etcdctl keeps only the first word, which leaves a weak password. Keeping all words would lock out the clients of a
 /// script that relies on that.
@@ -20,7 +20,7 @@ const SPACES: &str = "the password has a space, at which etcdctl would cut it of
     whole password, omit --interactive=false, and give the line twice";
 
 /// Prints a prompt and reads one line.
-pub(super) fn ask(prompt: &str) -> Result<String, String> {
+pub(crate) fn ask(prompt: &str) -> Result<String, String> {
     text(match tcgetattr(io::stdin()) {
         Ok(terminal) => ask_terminal(prompt, &terminal),
         // Scripts that were written for `etcdctl` expect the prompt in their output.
@@ -29,7 +29,7 @@ pub(super) fn ask(prompt: &str) -> Result<String, String> {
 }
 
 /// Is [`ask`] for a command that keeps its standard output free of prompts.
-pub(super) fn ask_on_stderr(prompt: &str) -> Result<String, String> {
+pub(crate) fn ask_on_stderr(prompt: &str) -> Result<String, String> {
     text(match tcgetattr(io::stdin()) {
         Ok(terminal) => ask_terminal(prompt, &terminal),
         Err(_) => unless_closed(writeln!(io::stderr(), "{prompt}")).and_then(|()| read_line(b'\n')),
@@ -37,7 +37,7 @@ pub(super) fn ask_on_stderr(prompt: &str) -> Result<String, String> {
 }
 
 /// Reads the new password of a user: twice after prompts, or once without a prompt.
-pub(super) fn ask_new(user: &str, is_interactive: bool) -> Result<String, String> {
+pub(crate) fn ask_new(user: &str, is_interactive: bool) -> Result<String, String> {
     if !is_interactive {
         let line = text(read_line(b'\n'))?;
         let mut words = line.split_whitespace();

@@ -2,16 +2,15 @@
 
 use std::fmt::{self, Write as _};
 
+pub(crate) use crate::text::{duration, quote, unquote};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Serialize, Serializer};
 
-pub(super) use crate::text::{duration, quote, unquote};
-
 /// A JSON value whose objects keep the order of their fields.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(untagged)]
-pub(super) enum Json {
+pub(crate) enum Json {
     Null,
     Bool(bool),
     Number(i128),
@@ -22,31 +21,31 @@ pub(super) enum Json {
 }
 
 impl Json {
-    pub(super) fn object<const N: usize>(fields: [(&'static str, Json); N]) -> Self {
+    pub(crate) fn object<const N: usize>(fields: [(&'static str, Json); N]) -> Self {
         Self::Object(fields.into())
     }
 
     /// Returns an object without its empty fields, as Go writes a message of etcd.
-    pub(super) fn message<const N: usize>(fields: [(&'static str, Json); N]) -> Self {
+    pub(crate) fn message<const N: usize>(fields: [(&'static str, Json); N]) -> Self {
         Self::Object(Self::non_empty(fields))
     }
 
-    pub(super) fn non_empty<const N: usize>(
+    pub(crate) fn non_empty<const N: usize>(
         fields: [(&'static str, Json); N],
     ) -> Vec<(&'static str, Json)> {
         fields.into_iter().filter(|(_, value)| !value.is_empty()).collect()
     }
 
-    pub(super) fn bytes(bytes: &[u8]) -> Self {
+    pub(crate) fn bytes(bytes: &[u8]) -> Self {
         Self::Text(BASE64.encode(bytes))
     }
 
-    pub(super) fn list<T>(items: &[T], json: impl Fn(&T) -> Json) -> Self {
+    pub(crate) fn list<T>(items: &[T], json: impl Fn(&T) -> Json) -> Self {
         Self::List(items.iter().map(json).collect())
     }
 
     /// Like [`Json::list`], but Go writes a list that was never filled as `null`.
-    pub(super) fn list_or_null<T>(items: &[T], json: impl Fn(&T) -> Json) -> Self {
+    pub(crate) fn list_or_null<T>(items: &[T], json: impl Fn(&T) -> Json) -> Self {
         if items.is_empty() { Self::Null } else { Self::list(items, json) }
     }
 
@@ -107,7 +106,7 @@ impl fmt::Display for Json {
 /// Splits a line into words. Quotes keep spaces, and a word in double quotes has Go's escapes.
 ///
 /// Returns `None` if an escape is unknown.
-pub(super) fn split_words(line: &str) -> Option<Vec<Vec<u8>>> {
+pub(crate) fn split_words(line: &str) -> Option<Vec<Vec<u8>>> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
     while let Some(first) = rest.chars().next() {

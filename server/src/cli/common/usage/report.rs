@@ -2,13 +2,12 @@
 
 use quorate_proto::insightpb::{KeyUsage, PrefixUsage, UsageTotals};
 
-use super::{Source, Usage};
-use crate::cli::ctl::encode::Json;
-use crate::cli::ctl::output::{self, Format, Reply, Text};
-use crate::cli::ctl::terminal;
+use crate::cli::common::encode::Json;
+use crate::cli::common::output::{self, Format, Reply, Text};
+use crate::cli::common::terminal;
 use crate::logic::usage::{size_bytes, without};
 use crate::text::{counted, escaped, grouped, percent, size};
-use crate::tools::client::usage::StoreStatus;
+use crate::tools::client::usage::{Source, StoreStatus, Usage};
 
 /// The text leaves out the rest of a longer name.
 const NAME_BYTES_MAX: usize = 120;

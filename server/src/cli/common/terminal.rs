@@ -10,25 +10,25 @@ use rustix::termios::{
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
-use super::Failure;
+use super::failure::Failure;
 
 /// A shell reports a process that a signal has ended by this number plus that of the signal.
 const SIGNALLED: u8 = 128;
 
 /// Returns the columns and the lines of standard output, if that is a terminal.
-pub(super) fn size() -> Option<(usize, usize)> {
+pub(crate) fn size() -> Option<(usize, usize)> {
     let size = tcgetwinsize(stdout()).ok()?;
     let is_known = size.ws_col > 0 && size.ws_row > 0;
     Some(if is_known { (size.ws_col.into(), size.ws_row.into()) } else { (80, 24) })
 }
 
 /// Returns the width of standard output. A pipe has no limit.
-pub(super) fn columns() -> usize {
+pub(crate) fn columns() -> usize {
     size().map_or(usize::MAX, |(columns, _)| columns)
 }
 
 /// Returns a row of a table. A name that does not fit behind its numbers gets the next line, and ends at the margin.
-pub(super) fn row(numbers: &str, name: &str, columns: usize) -> Vec<String> {
+pub(crate) fn row(numbers: &str, name: &str, columns: usize) -> Vec<String> {
     if numbers.chars().count() + name.chars().count() <= columns {
         return vec![format!("{numbers}{name}")];
     }
@@ -73,7 +73,7 @@ fn set_modes(modes: &Termios) {
 }
 
 /// Returns once the user presses `q`. A signal gives the exit code that the shell would have reported for it.
-pub(super) async fn quit() -> Result<(), Failure> {
+pub(crate) async fn quit() -> Result<(), Failure> {
     let listen = |kind: SignalKind| {
         signal(kind).map_err(|error| {
             Failure::new(Failure::ERROR, format!("cannot wait for signals: {error}"))

@@ -7,14 +7,14 @@ use quorate_proto::columns::align;
 use quorate_proto::etcdserverpb::ResponseHeader;
 use quorate_proto::mvccpb::KeyValue;
 
-use super::Failure;
 use super::encode::{Json, quote};
+use super::failure::Failure;
 
 /// The exit code that a shell reports for a process whose reader went away.
 const CLOSED_PIPE: u8 = 141;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Format {
+pub(crate) enum Format {
     Simple,
     Json,
     Fields,
@@ -23,9 +23,9 @@ pub(super) enum Format {
 }
 
 /// The formats of a report that is no single message.
-pub(super) const REPORT_FORMATS: &[Format] =
+pub(crate) const REPORT_FORMATS: &[Format] =
     &[Format::Simple, Format::Json, Format::Fields, Format::Table];
-pub(super) const WITHOUT_FIELDS: &[Format] = &[Format::Simple, Format::Json, Format::Protobuf];
+pub(crate) const WITHOUT_FIELDS: &[Format] = &[Format::Simple, Format::Json, Format::Protobuf];
 
 impl Format {
     const NAMES: [(&'static str, Format); 5] = [
@@ -36,19 +36,19 @@ impl Format {
         ("protobuf", Self::Protobuf),
     ];
 
-    pub(super) fn named(name: &str) -> Result<Self, Failure> {
+    pub(crate) fn named(name: &str) -> Result<Self, Failure> {
         let reason = "unsupported output format; use simple, json, fields, table or protobuf";
         let found = Self::NAMES.iter().find(|(known, _)| *known == name);
         found.map(|(_, format)| *format).ok_or_else(|| Failure::new(Failure::FEATURE, reason))
     }
 
-    fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         Self::NAMES.iter().find(|(_, format)| *format == self).map_or("", |(name, _)| name)
     }
 }
 
 /// A reply that can be printed. The formats are those that `etcdctl` has for it.
-pub(super) trait Reply {
+pub(crate) trait Reply {
     const FORMATS: &'static [Format] =
         &[Format::Simple, Format::Json, Format::Fields, Format::Protobuf];
 
@@ -73,19 +73,19 @@ pub(super) trait Reply {
 
 /// Prints replies in the chosen format.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Output {
-    pub(super) format: Format,
-    pub(super) hex: bool,
-    pub(super) is_value_only: bool,
+pub(crate) struct Output {
+    pub(crate) format: Format,
+    pub(crate) hex: bool,
+    pub(crate) is_value_only: bool,
     /// Whether a terminal gets aligned columns instead of the lines of `etcdctl`.
-    pub(super) may_align: bool,
+    pub(crate) may_align: bool,
     /// Whether the command goes on once its reader has gone. See [`write_report`].
-    pub(super) is_report: bool,
+    pub(crate) is_report: bool,
 }
 
 impl Output {
     /// Returns the output for the name of a format, without further options.
-    pub(super) fn named(format: &str) -> Result<Self, Failure> {
+    pub(crate) fn named(format: &str) -> Result<Self, Failure> {
         Ok(Self {
             format: Format::named(format)?,
             hex: false,
@@ -96,7 +96,7 @@ impl Output {
     }
 
     /// Refuses a format that this kind of reply does not have. Commands call it before they change anything.
-    pub(super) fn check<R: Reply>(self) -> Result<Self, Failure> {
+    pub(crate) fn check<R: Reply>(self) -> Result<Self, Failure> {
         if R::FORMATS.contains(&self.format) {
             return Ok(self);
         }
@@ -104,7 +104,7 @@ impl Output {
         Err(Failure::new(Failure::FEATURE, reason))
     }
 
-    pub(super) fn print(self, reply: &impl Reply) -> Result<(), Failure> {
+    pub(crate) fn print(self, reply: &impl Reply) -> Result<(), Failure> {
         let Self { hex, is_value_only, .. } = self;
         let is_aligned = self.may_align && io::stdout().is_terminal();
         let mut text = Text { bytes: Vec::new(), hex, is_value_only, is_aligned };
@@ -120,7 +120,7 @@ impl Output {
 }
 
 /// Writes to standard output. Fails if the reader has gone, which ends a command such as `watch`.
-pub(super) fn write(bytes: &[u8]) -> Result<(), Failure> {
+pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     out.write_all(bytes).and_then(|()| out.flush()).map_err(|error| match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::new(CLOSED_PIPE, String::new()),
@@ -132,29 +132,37 @@ pub(super) fn write(bytes: &[u8]) -> Result<(), Failure> {
 ///
 /// In `undelete --yes | head -3`, the reader leaves after three lines of the plan. The user has still asked for the
 /// writes, and has seen lines that announce them. So the command finishes, and its exit code tells the result.
-pub(super) fn write_report(bytes: &[u8]) -> Result<(), Failure> {
+pub(crate) fn write_report(bytes: &[u8]) -> Result<(), Failure> {
     match write(bytes) {
         Err(Failure::Command { code: CLOSED_PIPE, .. }) => Ok(()),
         written => written,
     }
 }
 
+/// Takes the result of printing, and ignores that the reader has gone, as after `| head`.
+pub(crate) fn unless_closed(printed: io::Result<()>) -> io::Result<()> {
+    match printed {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        printed => printed,
+    }
+}
+
 /// Output as it is written. Keys and values can hold any bytes.
-pub(super) struct Text {
+pub(crate) struct Text {
     bytes: Vec<u8>,
-    pub(super) hex: bool,
+    pub(crate) hex: bool,
     is_value_only: bool,
     is_aligned: bool,
 }
 
 impl Text {
-    pub(super) fn line(&mut self, line: impl AsRef<[u8]>) {
+    pub(crate) fn line(&mut self, line: impl AsRef<[u8]>) {
         self.bytes.extend_from_slice(line.as_ref());
         self.bytes.push(b'\n');
     }
 
     /// Writes a key and its value on a line each.
-    pub(super) fn key_value(&mut self, kv: &KeyValue) {
+    pub(crate) fn key_value(&mut self, kv: &KeyValue) {
         let parts = if self.is_value_only { &[&kv.value][..] } else { &[&kv.key, &kv.value] };
         for part in parts {
             if self.hex {
@@ -165,24 +173,24 @@ impl Text {
         }
     }
 
-    pub(super) fn field(&mut self, name: &str, value: impl Display) {
+    pub(crate) fn field(&mut self, name: &str, value: impl Display) {
         self.line(format!("\"{name}\" : {value}"));
     }
 
-    pub(super) fn quoted(&mut self, name: &str, value: &[u8]) {
+    pub(crate) fn quoted(&mut self, name: &str, value: &[u8]) {
         self.field(name, quote(value));
     }
 
     /// Writes the ID of a member or a cluster.
-    pub(super) fn id(&mut self, name: &str, id: u64) {
+    pub(crate) fn id(&mut self, name: &str, id: u64) {
         self.field(name, if self.hex { format!("{id:x}") } else { id.to_string() });
     }
 
-    pub(super) fn lease(&mut self, name: &str, id: i64) {
+    pub(crate) fn lease(&mut self, name: &str, id: i64) {
         self.field(name, if self.hex { format!("{id:016x}") } else { id.to_string() });
     }
 
-    pub(super) fn header(&mut self, header: Option<&ResponseHeader>) {
+    pub(crate) fn header(&mut self, header: Option<&ResponseHeader>) {
         let header = header.copied().unwrap_or_default();
         self.id("ClusterID", header.cluster_id);
         self.id("MemberID", header.member_id);
@@ -193,7 +201,7 @@ impl Text {
     }
 
     /// Writes all fields of a stored key. Their names begin with `prefix`.
-    pub(super) fn stored(&mut self, prefix: &str, kv: &KeyValue) {
+    pub(crate) fn stored(&mut self, prefix: &str, kv: &KeyValue) {
         let name = |name: &str| format!("{prefix}{name}");
         self.quoted(&name("Key"), &kv.key);
         self.field(&name("CreateRevision"), kv.create_revision);
@@ -204,7 +212,7 @@ impl Text {
     }
 
     /// Writes the rows of a table: separated by commas for scripts, and for people the `columns` below their titles.
-    pub(super) fn rows(&mut self, table: &Table, columns: &[usize]) {
+    pub(crate) fn rows(&mut self, table: &Table, columns: &[usize]) {
         if self.is_aligned {
             self.line(table.aligned(columns));
             return;
@@ -216,9 +224,9 @@ impl Text {
 }
 
 /// Rows below a header.
-pub(super) struct Table {
-    pub(super) header: &'static [&'static str],
-    pub(super) rows: Vec<Vec<String>>,
+pub(crate) struct Table {
+    pub(crate) header: &'static [&'static str],
+    pub(crate) rows: Vec<Vec<String>>,
 }
 
 impl Table {
@@ -259,7 +267,7 @@ impl Table {
         lines.join("\n")
     }
 
-    pub(super) fn aligned(&self, columns: &[usize]) -> String {
+    pub(crate) fn aligned(&self, columns: &[usize]) -> String {
         let chosen = |cells: &Vec<String>| {
             Vec::from_iter(columns.iter().map(|&column| cells[column].clone()))
         };
@@ -268,12 +276,12 @@ impl Table {
 }
 
 /// The header of a reply as JSON.
-pub(super) fn header(header: Option<&ResponseHeader>) -> Json {
+pub(crate) fn header(header: Option<&ResponseHeader>) -> Json {
     header.map_or(Json::Null, |header| Json::Object(header_fields(Some(header))))
 }
 
 /// The fields of the header as JSON, for replies that have them among their own.
-pub(super) fn header_fields(header: Option<&ResponseHeader>) -> Vec<(&'static str, Json)> {
+pub(crate) fn header_fields(header: Option<&ResponseHeader>) -> Vec<(&'static str, Json)> {
     let header = header.copied().unwrap_or_default();
     Json::non_empty([
         ("cluster_id", header.cluster_id.into()),

@@ -1,4 +1,5 @@
-//! Applies the checks of `config::mistakes`, which depend on whether the data directory has a member.
+//! The checks of a member's settings that need more than the settings. Those of `config::mistakes` depend on whether the
+//! data directory has a member.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,6 +8,7 @@ use crate::config::{Config, ConfigError};
 use crate::storage::data_dir::{DataDir, ETCD_BACKUP, ETCD_MIGRATION};
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
+use crate::telemetry::Traces;
 
 /// The most entries of a data directory in which another data directory is looked for.
 const SEARCHED_ENTRIES_MAX: usize = 10_000;
@@ -14,13 +16,13 @@ const SEARCHED_ENTRIES_MAX: usize = 10_000;
 const KEPT_COPIES: [&str; 3] = [ETCD_BACKUP, ETCD_MIGRATION, "quorate-files"];
 
 /// Returns whether the data directory is known to have no member. The start itself reports an unreadable directory.
-pub(super) fn lacks_member(Config { member, .. }: &Config) -> bool {
+pub(crate) fn lacks_member(Config { member, .. }: &Config) -> bool {
     let fs: SharedFs = Arc::new(OsFs);
     matches!(DataDir::identity_at(&fs, &member.data_dir, member.wal_dir.as_deref()), Ok(None))
 }
 
 /// Refuses a first start that looks like an accident. Only warns a member that has its data.
-pub(super) fn check(config: &mut Config, is_first_start: bool) -> Result<(), ConfigError> {
+pub(crate) fn check(config: &mut Config, is_first_start: bool) -> Result<(), ConfigError> {
     if let Some(mistake) = member_below(&config.member.data_dir) {
         config.add_data_place_mistake(mistake);
     }
@@ -55,4 +57,21 @@ fn member_below(data_dir: &Path) -> Option<String> {
         data_dir.display()
     );
     (!found.is_empty()).then_some(text)
+}
+
+/// Checks the settings that `preflight` leaves out. Returns a warning if flags for TLS may be missing.
+pub(crate) fn check_other_settings(config: &Config) -> Result<Option<String>, ConfigError> {
+    if let Some(traces) = &config.traces {
+        Traces::start(traces).map_err(|error| ConfigError(error.to_string()))?.stop();
+    }
+    let unchecked = match (&config.listen.tls.client, &config.listen.tls.peer) {
+        (None, None) => "TLS files",
+        (None, Some(_)) => "TLS files for clients",
+        (Some(_), None) => "TLS files for peers",
+        (Some(_), Some(_)) => return Ok(None),
+    };
+    Ok(Some(format!(
+        "{unchecked} were not checked, because no flag names any. If the member has such flags, give them to this \
+         command too"
+    )))
 }
