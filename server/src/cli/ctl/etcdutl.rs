@@ -202,7 +202,9 @@ fn member_config(args: &RestoreArgs) -> Result<Config, Failure> {
     ];
     given.retain(|(_, value)| !value.is_empty());
     // Runbooks load the member's `ETCD_*` variables and pass them as flags, so the variables must not count.
-    MemberFlags::parse(&given)?.config_without_variables().map_err(failure)
+    MemberFlags::parse(&given)?
+        .config_without_variables()
+        .map_err(|error| Failure::new(Failure::ERROR, error.to_string()))
 }
 
 fn failure(error: impl Into<SnapshotError>) -> Failure {

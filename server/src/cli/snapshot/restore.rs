@@ -24,7 +24,7 @@ use super::terminal::Terminal;
 use crate::cli::common::flags::{ArgForms as _, Sourced, WithSource, hex_id};
 use crate::cli::common::member_flags::MemberFlags;
 use crate::cli::discovery::find_members;
-use crate::config::{self, Config};
+use crate::config::{self, Config, ConfigError};
 use crate::server::setup;
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::{DataDir, DataDirError};
@@ -224,7 +224,7 @@ pub(super) fn begin(args: &RestoreArgs) -> Result<Config, SnapshotError> {
     let variable = std::env::var_os("ETCD_DATA_DIR");
     let typed = args.member.data_dir().or(variable.as_deref());
     announce(config.as_ref().ok(), typed)?;
-    Ok(config?)
+    config.map_err(invalid)
 }
 
 /// `config` comes from [`begin`].
@@ -292,7 +292,7 @@ pub(super) async fn resume(
             .map(drop);
     }
     let chosen = args.choose.as_deref();
-    let config = args.member.config_of_stopped_member()?;
+    let config = args.member.config_of_stopped_member().map_err(invalid)?;
     let attempt = match job.signs.is_job() {
         true => begin_attempt(&config, vec!["resume".to_owned()], chosen.is_some()).await?,
         false => RestoreAttempt::default(),
@@ -381,8 +381,12 @@ fn typed_choice(args: &RestoreArgs) -> Vec<String> {
 }
 
 async fn discovered_setup(config: &mut Config) -> Result<Setup, SnapshotError> {
-    find_members(config).await?;
+    find_members(config).await.map_err(invalid)?;
     setup_of(config)
+}
+
+fn invalid(error: ConfigError) -> SnapshotError {
+    SnapshotError::Config(error.to_string())
 }
 
 fn setup_of(config: &Config) -> Result<Setup, SnapshotError> {

@@ -8,7 +8,6 @@ use std::path::PathBuf;
 
 use quorate_proto::jobs::{Fault, exit};
 
-use crate::config::ConfigError;
 use crate::storage::backup::ImageError;
 use crate::storage::fs::is_storage_full;
 use crate::storage::recovery::RecoverError;
@@ -20,8 +19,9 @@ use crate::tools::backup::location::{LocalFile, Location, LocationError, StoreRe
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
-    #[error(transparent)]
-    Config(#[from] ConfigError),
+    /// The settings of the new member are invalid.
+    #[error("{0}")]
+    Config(String),
     #[error(transparent)]
     Image(#[from] ImageError),
     #[error(transparent)]
