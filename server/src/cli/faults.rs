@@ -2,8 +2,8 @@
 
 use std::ffi::OsString;
 
-use super::{command, in_clap_syntax, with_better_hint, without_dashes};
-use crate::config;
+use super::{command, with_better_hint};
+use crate::config::{self, in_clap_syntax, without_dashes};
 
 /// Adds the other faults of the flags, the variables and the configuration file to the `first` error of `args`.
 ///

@@ -18,6 +18,8 @@ mod faults;
 pub mod migrate;
 mod rehearse;
 pub mod snapshot;
+#[cfg(test)]
+mod tests;
 
 use std::ffi::OsString;
 
@@ -51,7 +53,7 @@ impl Tool {
 /// # Errors
 /// Returns an error that prints itself: a mistake, or the text of `--help` or `--version`.
 pub fn parse_args(args: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, clap::Error> {
-    let mut args: Vec<OsString> = in_clap_syntax(args);
+    let mut args: Vec<OsString> = config::in_clap_syntax(args);
     match args.get(1).and_then(|arg| arg.to_str()) {
         // `help snapshot save` stands for `snapshot save --help`.
         Some("help") => {
@@ -108,51 +110,6 @@ fn with_better_hint(mut error: clap::Error) -> clap::Error {
     error
 }
 
-/// Rewrites the spellings that Go's flag package, and so etcd, accepts: `-name`, and values that begin with a dash.
-fn in_clap_syntax(args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
-    let (mut args, mut rewritten) = (args.into_iter().peekable(), Vec::new());
-    while let Some(arg) = args.next() {
-        let Some(flag) = without_dashes(&arg) else {
-            rewritten.push(arg);
-            continue;
-        };
-        if config::takes_value(flag) == Some(true)
-            && let Some(value) = args.next_if(is_value_with_dash)
-        {
-            let mut joined = OsString::from(format!("--{flag}="));
-            joined.push(value);
-            rewritten.push(joined);
-            continue;
-        }
-        match flag.split_once('=') {
-            Some(("version", value)) if config::boolean(value) == Some(false) => {}
-            Some(("version", value)) if config::boolean(value) == Some(true) => {
-                rewritten.push("--version".into());
-            }
-            _ if arg == "--h" => rewritten.push("--help".into()),
-            // `-v`, `-w json` and `-w=json` are short flags.
-            Some(("w", _)) => rewritten.push(arg),
-            _ if flag.len() == 1 => rewritten.push(arg),
-            _ => rewritten.push(format!("--{flag}").into()),
-        }
-    }
-    rewritten
-}
-
-/// Go takes even a flag for the value of the flag before it. After an empty shell variable, that would hide a setting.
-fn is_value_with_dash(arg: &OsString) -> bool {
-    let Some(text) = arg.to_str().and_then(|text| text.strip_prefix('-')) else { return false };
-    let name = text.split('=').next().unwrap_or(text);
-    !name.starts_with('-') && !matches!(name, "h" | "help") && config::takes_value(name).is_none()
-}
-
-/// Returns `name` or `name=value` if the argument looks like a flag.
-fn without_dashes(arg: &OsString) -> Option<&str> {
-    let text = arg.to_str()?.strip_prefix('-')?;
-    let flag = text.strip_prefix('-').unwrap_or(text);
-    flag.starts_with(|c: char| c.is_ascii_alphabetic()).then_some(flag)
-}
-
 /// Returns the command line of the whole program.
 pub fn command() -> Command {
     Tool::augment_subcommands(member_command())
@@ -191,13 +148,4 @@ fn member_command() -> Command {
         .max_term_width(100)
         .args(config::member_args())
         .after_help(config::unsupported_flags_help())
-}
-
-#[cfg(test)]
-mod tests {
-    /// The attributes `requires` and `conflicts_with` name fields in strings, which only clap can check.
-    #[test]
-    fn attributes_name_only_flags_that_exist() {
-        super::command().debug_assert();
-    }
 }

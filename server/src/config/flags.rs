@@ -1,10 +1,11 @@
 //! The flags of the command line, made from the table in `flags.txt`.
 
+use std::ffi::OsString;
 use std::sync::LazyLock;
 
 use clap::{Arg, ArgAction};
 
-use super::value::Value;
+use super::value::{Value, boolean};
 
 /// Flags that etcd does not have, beside those that begin with `quorate-`.
 const OWN_FLAGS: [&str; 3] = ["quota-auto-disarm", "join", "start-dir"];
@@ -158,7 +159,7 @@ impl Flag {
 }
 
 /// Returns the flags of a member.
-pub(crate) fn member_args() -> impl Iterator<Item = Arg> {
+pub fn member_args() -> impl Iterator<Item = Arg> {
     FLAGS.iter().map(Flag::arg)
 }
 
@@ -170,6 +171,51 @@ pub(crate) fn member_variables() -> impl Iterator<Item = (&'static str, String)>
 /// Returns whether the member flag with this name needs a value, or `None` if there is no such flag.
 pub(crate) fn takes_value(name: &str) -> Option<bool> {
     Flag::named(name).map(|flag| !flag.is_switch())
+}
+
+/// Rewrites the spellings that Go's flag package, and so etcd, accepts: `-name`, and values that begin with a dash.
+pub(crate) fn in_clap_syntax(args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let (mut args, mut rewritten) = (args.into_iter().peekable(), Vec::new());
+    while let Some(arg) = args.next() {
+        let Some(flag) = without_dashes(&arg) else {
+            rewritten.push(arg);
+            continue;
+        };
+        if takes_value(flag) == Some(true)
+            && let Some(value) = args.next_if(is_value_with_dash)
+        {
+            let mut joined = OsString::from(format!("--{flag}="));
+            joined.push(value);
+            rewritten.push(joined);
+            continue;
+        }
+        match flag.split_once('=') {
+            Some(("version", value)) if boolean(value) == Some(false) => {}
+            Some(("version", value)) if boolean(value) == Some(true) => {
+                rewritten.push("--version".into());
+            }
+            _ if arg == "--h" => rewritten.push("--help".into()),
+            // `-v`, `-w json` and `-w=json` are short flags.
+            Some(("w", _)) => rewritten.push(arg),
+            _ if flag.len() == 1 => rewritten.push(arg),
+            _ => rewritten.push(format!("--{flag}").into()),
+        }
+    }
+    rewritten
+}
+
+/// Go takes even a flag for the value of the flag before it. After an empty shell variable, that would hide a setting.
+fn is_value_with_dash(arg: &OsString) -> bool {
+    let Some(text) = arg.to_str().and_then(|text| text.strip_prefix('-')) else { return false };
+    let name = text.split('=').next().unwrap_or(text);
+    !name.starts_with('-') && !matches!(name, "h" | "help") && takes_value(name).is_none()
+}
+
+/// Returns `name` or `name=value` if the argument looks like a flag.
+pub(crate) fn without_dashes(arg: &OsString) -> Option<&str> {
+    let text = arg.to_str()?.strip_prefix('-')?;
+    let flag = text.strip_prefix('-').unwrap_or(text);
+    flag.starts_with(|c: char| c.is_ascii_alphabetic()).then_some(flag)
 }
 
 /// Returns the end of `--help`.

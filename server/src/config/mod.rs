@@ -15,9 +15,10 @@
 //! says that it has no effect.
 //!
 //! ```
-//! use quorate_server::{cli, config};
+//! use quorate_server::config;
 //!
-//! let args = cli::parse_args(["quorate", "--name=a", "-max-wals", "7"].map(Into::into))?;
+//! let command = clap::Command::new("quorate").args(config::member_args());
+//! let args = command.try_get_matches_from(["quorate", "--name=a", "--max-wals", "7"])?;
 //! let config = config::load(&args, [("ETCD_MAX_TXN_OPS".into(), "9".into())])?;
 //! assert_eq!(config.member.data_dir.to_str(), Some("a.etcd"));
 //! assert_eq!((config.storage.wals_max, config.limits.txn_ops_max), (Some(7), 9));
@@ -58,7 +59,10 @@ pub(crate) use checks::REQUEST_BYTES_MAX;
 pub use cluster::added_member_id;
 pub(crate) use cluster::{InitialCluster, InitialMember, Members, parse_members};
 pub(crate) use first_start::{FirstStart, MemberSource, RegistryConfig, SrvConfig};
-pub(crate) use flags::{member_args, member_variables, takes_value, unsupported_flags_help};
+pub use flags::member_args;
+pub(crate) use flags::{
+    in_clap_syntax, member_variables, takes_value, unsupported_flags_help, without_dashes,
+};
 pub(crate) use http::{HttpConfig, authority, bare_host};
 pub(crate) use jwt::{Claims, Jwt};
 pub(crate) use near_miss::typos;

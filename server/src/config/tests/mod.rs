@@ -9,10 +9,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::*;
-use crate::cli::parse_args;
 
 fn parse(line: &str) -> Result<clap::ArgMatches, clap::Error> {
-    parse_args(["quorate"].into_iter().chain(line.split_whitespace()).map(Into::into))
+    let words = ["quorate"].into_iter().chain(line.split_whitespace()).map(Into::into);
+    let command = clap::Command::new("quorate").args_override_self(true).args(member_args());
+    command.try_get_matches_from(in_clap_syntax(words))
 }
 
 fn load_with(line: &str, env: &[(&str, &str)]) -> Result<Config, ConfigError> {

@@ -1,4 +1,4 @@
-//! The defaults, the syntax and the limits of flags and environment variables, and the help.
+//! The defaults, the syntax and the limits of flags and environment variables.
 
 use super::*;
 
@@ -46,30 +46,6 @@ fn flags_have_the_syntax_of_go() {
         assert_eq!(config.member.name, "a", "{line}");
         assert_eq!(config.storage.wals_max, Some(7), "{line}");
         assert!(!config.raft.pre_vote, "{line}");
-    }
-}
-
-#[test]
-fn command_line_mistakes_are_explained() {
-    for (line, expected) in [
-        ("--data-dirr x", "a similar argument exists: '--data-dir'"),
-        ("--name", "a value is required for '--name <TEXT>'"),
-        ("--name --client-cert-auth", "a value is required for '--name <TEXT>'"),
-        ("extra", "unrecognized subcommand 'extra'"),
-        ("start", "`quorate` without a subcommand starts a member"),
-        ("get", "clients use `quorate ctl get`"),
-        ("--port 6380", "a similar argument exists: '--listen-client-urls'"),
-        ("--pre-vote false", "the subcommand 'false' cannot be used with '--pre-vote"),
-        ("--pre-vote=maybe", "expected true or false"),
-        ("--quota-backend-bytes 8X", "expected a size like"),
-        ("--max-wals=-1", "expected a whole number, 0 or more"),
-        ("--grpc-keepalive-interval 5", "expected a duration like 500ms, 5s or 1m30s"),
-        ("--initial-cluster-state foo", "expected new,existing"),
-        ("--listen-client-urls localhost", "has no scheme"),
-    ] {
-        let error = parse(line).expect_err(line);
-        assert!(error.to_string().contains(expected), "{line}: {error}");
-        assert_eq!(error.exit_code(), 2, "{line}");
     }
 }
 
@@ -311,33 +287,15 @@ fn only_lease_checkpoints_can_be_switched() {
 }
 
 #[test]
-fn version_begins_with_the_lines_of_etcd() {
-    let text = parse("--version").unwrap_err().to_string();
-    for word in ["version", "-v"] {
-        assert_eq!(parse(word).unwrap_err().to_string(), text);
-    }
-    let starts = ["etcd Version: 3.7.3", "Git SHA: ", "Go Version: ", "Go OS/Arch: ", "quorate "];
-    assert_eq!(text.lines().count(), starts.len(), "{text}");
-    assert!(text.lines().zip(starts).all(|(line, start)| line.starts_with(start)), "{text}");
-}
-
-#[test]
-fn help_shows_working_flags_first_and_names_all() {
-    let help = parse("--help").unwrap_err().to_string();
-    assert_eq!(parse("help").unwrap_err().to_string(), help);
-    let of_save = parse("help snapshot save").unwrap_err().to_string();
-    assert!(of_save.contains("quorate snapshot save"), "{of_save}");
-    assert!(help.lines().all(|line| line.len() <= 100), "{help}");
-    let (works, rest) = help.split_once("Options of etcd without effect").unwrap();
+fn end_of_the_help_names_each_flag_without_effect() {
+    let help = unsupported_flags_help();
     for flag in flags::FLAGS.iter() {
         let is_used = matches!(flag.support, flags::Support::Used(_));
-        let named = if is_used {
-            works.contains(&format!("--{}", flag.name))
-        } else {
-            rest.contains(flag.name)
-        };
-        assert!(named, "--{}: {help}", flag.name);
+        assert!(is_used || help.contains(flag.name), "--{}: {help}", flag.name);
         // Panics unless the default is a value of the flag's kind.
         flag.default();
     }
+    let shown = member_args().filter(|arg| !arg.is_hide_set()).count();
+    let used = flags::FLAGS.iter().filter(|flag| matches!(flag.support, flags::Support::Used(_)));
+    assert_eq!(shown, used.count());
 }
