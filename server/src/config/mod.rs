@@ -66,7 +66,7 @@ pub(crate) use flags::{
 pub(crate) use http::{HttpConfig, authority, bare_host};
 pub(crate) use jwt::{Claims, Jwt};
 pub(crate) use near_miss::typos;
-pub(crate) use quotas::{Quota, QuotaFile, QuotaSource, wildcard_warning};
+pub(crate) use quotas::{KeyMistake, Quota, QuotaFile, QuotaSource, prefix_warning};
 pub(crate) use settings::BESIDE_FILE;
 pub use tls::Schemes;
 pub(crate) use tls::{PortConfig, SelfSigned, TlsConfig};

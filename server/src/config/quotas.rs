@@ -64,15 +64,40 @@ struct Entry {
     warn_only: bool,
 }
 
-/// Returns a warning if `prefix` looks like a glob or a regular expression. It stays valid, since keys may have any bytes.
-pub(crate) fn wildcard_warning(prefix: &str) -> Option<String> {
-    let is_pattern = prefix.contains(['*', '?']) || prefix.starts_with('^');
-    is_pattern.then(|| {
-        format!(
-            "a prefix has no wildcards, so the quota for {prefix:?} limits only keys that begin with exactly these \
-             characters; write only the start of the keys, as in \"shop/\""
-        )
-    })
+/// A sign that a key or a prefix was not meant literally. It stays valid, since keys may have any bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeyMistake {
+    /// The text looks like a glob or a regular expression.
+    Wildcard,
+    /// The text has quotes that neither a shell nor YAML has removed, such as the curly ones of a word processor.
+    Quotes,
+}
+
+impl KeyMistake {
+    pub(crate) fn of(text: &str) -> Option<Self> {
+        const QUOTES: [char; 11] = [
+            '"', '\'', '`', '\u{2018}', '\u{2019}', '\u{201a}', '\u{201c}', '\u{201d}', '\u{201e}',
+            '\u{ab}', '\u{bb}',
+        ];
+        if text.starts_with(QUOTES) || text.ends_with(QUOTES) {
+            return Some(Self::Quotes);
+        }
+        (text.contains(['*', '?']) || text.starts_with('^')).then_some(Self::Wildcard)
+    }
+}
+
+/// Returns a warning if the prefix of a quota has a [`KeyMistake`].
+pub(crate) fn prefix_warning(prefix: &str) -> Option<String> {
+    let (cause, remedy) = match KeyMistake::of(prefix)? {
+        KeyMistake::Wildcard => ("a prefix has no wildcards", "write only the start of the keys"),
+        KeyMistake::Quotes => {
+            ("the quotes are part of the prefix", "write one pair of straight quotes")
+        }
+    };
+    Some(format!(
+        "{cause}, so the quota for {prefix:?} limits only keys that begin with exactly these characters; {remedy}, as in \
+         \"shop/\""
+    ))
 }
 
 /// Returns the file that the settings name.
@@ -287,14 +312,23 @@ mod tests {
     }
 
     #[test]
-    fn patterns_get_a_warning() {
+    fn patterns_and_quotes_get_a_warning() {
         for pattern in
             ["shop/*", "*", "shop/**", "/registry/*/shop/", "shop/.*", "^shop/", "shop?/"]
         {
-            assert!(wildcard_warning(pattern).is_some(), "{pattern}");
+            assert!(prefix_warning(pattern).is_some(), "{pattern}");
         }
-        for literal in ["", "shop/", "/registry/reports.example.com/", "a^b"] {
-            assert_eq!(wildcard_warning(literal), None);
+        for quoted in [
+            "\u{201c}shop/\u{201d}",
+            "\u{2018}shop/\u{2019}",
+            "\u{201e}shop/\u{201c}",
+            "\"shop/\"",
+            "shop/\u{201d}",
+        ] {
+            assert!(prefix_warning(quoted).unwrap().contains("quotes are part"), "{quoted}");
+        }
+        for literal in ["", "shop/", "/registry/reports.example.com/", "a^b", "it's/"] {
+            assert_eq!(prefix_warning(literal), None);
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::reload::{Contents, FileWatch};
-use crate::config::{QuotaSource, wildcard_warning};
+use crate::config::{QuotaSource, prefix_warning};
 use crate::member::api::context::Context;
 use crate::member::quota::QuotaUsage;
 use crate::telemetry::Metrics;
@@ -64,8 +64,7 @@ impl QuotaReloader {
         self.context.metrics().prefix_quotas.file_invalid.set(parsed.is_err().into());
         match parsed {
             Ok(file) => {
-                for warning in
-                    file.quotas.iter().filter_map(|quota| wildcard_warning(&quota.prefix))
+                for warning in file.quotas.iter().filter_map(|quota| prefix_warning(&quota.prefix))
                 {
                     tracing::warn!("{warning}");
                 }

@@ -10,10 +10,11 @@ use quorate_proto::etcdserverpb::{self as pb, ResponseHeader};
 use super::client::Client;
 use super::kv::{NO_END, prefix_range, range_of};
 use crate::cli::common::encode::{Json, quote};
-use crate::cli::common::failure::Failure;
+use crate::cli::common::failure::{Failure, warn};
 use crate::cli::common::flags::{ArgForms as _, CommandForms as _, Words};
 use crate::cli::common::output::{self, Format, Reply, Text, WITHOUT_FIELDS};
 use crate::cli::common::password;
+use crate::config::KeyMistake;
 
 const ROOT: &str = "root";
 const NO_ROOT_ROLE: &str = "etcdserver: root user does not have root role";
@@ -299,10 +300,34 @@ async fn grant(client: &Client, args: &PermissionArgs) -> Result<Done, Failure> 
     let [role, access, key, end @ ..] = &args.words[..] else { return Err(misuse()) };
     let access = Type::from_str_name(&name(access)?.to_uppercase()).ok_or_else(misuse)?;
     let (key, range_end) = permission_range(args, key, end.first())?;
+    let warning = permission_warning(&String::from_utf8_lossy(&key), range_end.is_empty());
     let perm = Some(Permission { perm_type: access.into(), key, range_end });
     let request = pb::AuthRoleGrantPermissionRequest { name: name(role)?, perm };
     let line = format!("Role {} updated", request.name).into();
-    Ok(Done { header: send!(client.call_once, role_grant_permission, request)?.header, line })
+    let header = send!(client.call_once, role_grant_permission, request)?.header;
+    warning.iter().for_each(|warning| warn(warning));
+    Ok(Done { header, line })
+}
+
+/// Returns a warning if a permission seems to cover other keys than its user means. `is_single` tells that it has no range.
+fn permission_warning(key: &str, is_single: bool) -> Option<String> {
+    let (cause, remedy) = match KeyMistake::of(key) {
+        Some(KeyMistake::Wildcard) => {
+            ("a key has no wildcards", "grant the start of the keys with --prefix")
+        }
+        Some(KeyMistake::Quotes) => {
+            ("the quotes are part of the key", "grant it without the quotes")
+        }
+        None if is_single && key.ends_with(['/', ':']) => {
+            ("--prefix is missing", "grant it again with that flag")
+        }
+        None => return None,
+    };
+    let covered = if is_single { "only the one key" } else { "a range that begins with exactly" };
+    Some(format!(
+        "{cause}, so this permission covers {covered} {key:?}; if you meant other keys, revoke it with \
+         `role revoke-permission`, and {remedy}"
+    ))
 }
 
 async fn revoke(client: &Client, args: &PermissionArgs) -> Result<Done, Failure> {

@@ -10,7 +10,7 @@ use super::maintenance::{Answers, EachEndpointArgs, ask_each};
 use crate::cli::common::encode::{Json, quote};
 use crate::cli::common::failure::{Failure, warn};
 use crate::cli::common::output::{self, Format, Reply, Table, Text};
-use crate::config::wildcard_warning;
+use crate::config::prefix_warning;
 use crate::text::size;
 
 const HEADER: &[&str] = &["prefix", "mode", "keys", "bytes", "rate limit", "refused", "delayed"];
@@ -31,7 +31,7 @@ pub(super) async fn run(client: &Client, args: &EachEndpointArgs) -> Result<(), 
     // A prefix that has keys is meant literally.
     let unused =
         answers.0.iter().flat_map(|(_, reply)| &reply.quotas).filter(|quota| quota.keys == 0);
-    for warning in BTreeSet::from_iter(unused.filter_map(|quota| wildcard_warning(&quota.prefix))) {
+    for warning in BTreeSet::from_iter(unused.filter_map(|quota| prefix_warning(&quota.prefix))) {
         warn(&warning);
     }
     let has_bad_file = answers.0.iter().any(|(_, reply)| !reply.file_error.is_empty());

@@ -87,6 +87,28 @@ fn wildcard_in_a_quota_draws_a_warning() -> Outcome {
     server.wait_log("reloaded/*", START_DEADLINE)
 }
 
+#[test]
+fn permission_that_misses_its_keys_draws_a_warning() -> Outcome {
+    let server = Server::start(&quorate())?;
+    output(&server.url(), "ctl role add shop")?;
+    for (keys, warning) in [
+        ("cart/*", "no wildcards, so this permission covers only the one key \"cart/*\""),
+        ("cart/* --prefix", "no wildcards, so this permission covers a range"),
+        ("\u{201c}cart/\u{201d} --prefix", "the quotes are part of the key"),
+        ("cart/", "--prefix is missing"),
+        ("cart/ --prefix", ""),
+        ("cart/ cart0", ""),
+        ("cart/ --from-key", ""),
+        ("cart/1", ""),
+    ] {
+        let ended = run(&server.url(), &format!("ctl role grant-permission shop read {keys}"))?;
+        ensure!(ended.code == Some(0) && ended.out == "Role shop updated\n", "{keys}: {ended:?}");
+        ensure!(ended.errors.contains(warning), "{keys}: {ended:?}");
+        ensure!(ended.errors.is_empty() == warning.is_empty(), "{keys}: {ended:?}");
+    }
+    Ok(())
+}
+
 /// Returns a cluster of which only member 0 has come back from a power cut.
 fn after_power_cut() -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::start_direct(&quorate(), 3)?;
