@@ -71,7 +71,7 @@ pub(crate) use settings::BESIDE_FILE;
 pub use tls::Schemes;
 pub(crate) use tls::{PortConfig, SelfSigned, TlsConfig};
 pub use urls::Url;
-pub(crate) use urls::{ListenAddr, host_of, is_same_address, is_tls};
+pub(crate) use urls::{ListenAddr, host_of, is_same_address, is_tls, port_of};
 pub(crate) use value::{boolean, duration, integer, revision_flag, size_flag};
 
 /// Returns the page `/version` of the client port and the peer port.

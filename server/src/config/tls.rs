@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use quorate_transport::{Callers, Dialing, KeyFiles, PortSettings, Protocols, Version};
 
 use super::settings::Settings;
-use super::urls::host_of;
+use super::urls::{host_of, port_of};
 use super::{ConfigError, InitialCluster, ListenAddr, Url};
 
 const SELF_SIGNED_YEARS_MAX: u32 = 1000;
@@ -187,6 +187,7 @@ pub(super) fn read(
         port.dialing = Some(Dialing { files: files.or(unserved), skip_verify });
     }
     warn_of_open_ports(settings, notices);
+    warn_of_advertised_schemes(settings, notices);
     let is_waived = [PEER_NAMES, PEER_HOSTS, SKIP_SAN].iter().any(|name| settings.is_set(name));
     let peer_hosts = (settings.is_set(PEER.ca) && !is_waived).then(|| {
         // Many certificates name localhost, which is the host of the default URL.
@@ -446,6 +447,30 @@ fn warn_of_open_ports(settings: &Settings, notices: &mut Vec<String>) {
     }
     if PEER.is_self_signed(settings) {
         notices.push(format!("{} encrypts, but authenticates no peer", settings.label(PEER.auto)));
+    }
+}
+
+/// Warns of each advertised URL whose scheme the member does not serve. A proxy may make that right, so it is no fault.
+fn warn_of_advertised_schemes(settings: &Settings, notices: &mut Vec<String>) {
+    for flags in [CLIENT, PEER].iter().filter(|flags| !flags.is_behind_proxy(settings)) {
+        for url in settings.urls(flags.advertise) {
+            let has_port = |listened: &&Url| port_of(listened.as_str()) == port_of(url.as_str());
+            let mut listeners = Vec::from_iter(api_urls(settings, flags).filter(has_port));
+            // On another port, a proxy often adds TLS, but hardly ever removes it.
+            if listeners.is_empty() && !url.is_tls() {
+                listeners.extend(api_urls(settings, flags));
+            }
+            if let Some(listener) = listeners.first()
+                && listeners.iter().all(|listener| listener.is_tls() != url.is_tls())
+            {
+                notices.push(format!(
+                    "{} has {url}, but the member listens on {listener}, so a {} that dials the advertised URL cannot \
+                     connect; give both the same scheme, unless a proxy converts between them",
+                    settings.label(flags.advertise),
+                    flags.port
+                ));
+            }
+        }
     }
 }
 

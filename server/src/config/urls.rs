@@ -99,6 +99,11 @@ pub(crate) fn host_of(url: &str) -> Option<&str> {
     Some(address.rsplit_once(':')?.0.trim_matches(['[', ']']))
 }
 
+/// Returns the TCP port of a URL. A Unix socket has none.
+pub(crate) fn port_of(url: &str) -> Option<u16> {
+    url.strip_prefix("http")?.rsplit_once(':')?.1.parse().ok()
+}
+
 /// Returns whether two URLs differ at most in their use of TLS. Such URLs lead to the same process.
 pub(crate) fn is_same_address(one: &str, other: &str) -> bool {
     one.replacen("s://", "://", 1) == other.replacen("s://", "://", 1)

@@ -17,7 +17,7 @@ use crate::cli::common::encode::Json;
 use crate::cli::common::failure::{Failure, warn};
 use crate::cli::common::flags::{ArgForms as _, CommandForms as _, Words, hex_id};
 use crate::cli::common::output::{self, Format, Reply, Table, Text, WITHOUT_FIELDS};
-use crate::config::host_of;
+use crate::config::{host_of, is_same_address, is_tls, port_of};
 
 /// Lists and changes the members of the cluster
 #[derive(Subcommand)]
@@ -125,6 +125,7 @@ async fn add(client: &Client, args: &AddArgs) -> Result<(), Failure> {
             ));
         }
     }
+    warn_of_urls(added.id, &reply.members);
     let role = if added.is_learner { " as learner " } else { " " };
     let cluster = reply.header.map_or(0, |header| header.cluster_id);
     let peers: Vec<String> = reply
@@ -149,6 +150,43 @@ async fn add(client: &Client, args: &AddArgs) -> Result<(), Failure> {
     output.print(&Changed { text, header, member, members })
 }
 
+/// Warns of each peer URL of the member `id` that does not fit the other members.
+fn warn_of_urls(id: u64, members: &[Member]) {
+    let urls =
+        members.iter().filter(|member| member.id == id).flat_map(|member| &member.peer_ur_ls);
+    for mismatch in urls.filter_map(|url| url_mismatch(id, url, members)) {
+        warn(&format!(
+            "{mismatch}; if that is a mistake, run `member update {id:x} --peer-urls URL`"
+        ));
+    }
+}
+
+/// Describes why the other members probably find no peer at this URL of the member `id`.
+fn url_mismatch(id: u64, url: &str, members: &[Member]) -> Option<String> {
+    let is_client_url =
+        |member: &&Member| member.client_ur_ls.iter().any(|other| is_same_address(url, other));
+    if let Some(owner) = members.iter().find(is_client_url) {
+        return Some(format!("{url} is a client URL of member {:x}, and no peer URL", owner.id));
+    }
+    let others = members.iter().filter(|member| member.id != id);
+    let peer_urls = Vec::from_iter(others.flat_map(|member| &member.peer_ur_ls));
+    let has_port = |other: &String| port_of(url).is_some() && port_of(other) == port_of(url);
+    let is_client_port = members.iter().flat_map(|member| &member.client_ur_ls).any(has_port);
+    if is_client_port && !peer_urls.iter().copied().any(has_port) {
+        return Some(format!("{url} has a port on which the members serve clients, and not peers"));
+    }
+    // A member that switches TLS on or off has both schemes for a while, or differs from only some members.
+    let own = members.iter().filter(|member| member.id == id).flat_map(|member| &member.peer_ur_ls);
+    let is_uniform = own.map(|other| is_tls(other)).all(|has_tls| has_tls == is_tls(url));
+    let differs =
+        !peer_urls.is_empty() && peer_urls.iter().all(|other| is_tls(other) != is_tls(url));
+    let (own_kind, other_kind) =
+        if is_tls(url) { ("TLS", "plaintext") } else { ("plaintext", "TLS") };
+    (is_uniform && differs).then(|| {
+        format!("{url} is for {own_kind}, but all other members have peer URLs for {other_kind}")
+    })
+}
+
 /// A member that was started or restored without `--initial-advertise-peer-urls` has only `http://localhost:2380`.
 fn has_only_loopback_urls(member: &Member) -> bool {
     let is_loopback =
@@ -171,6 +209,7 @@ async fn update(client: &Client, args: &UpdateArgs) -> Result<(), Failure> {
     let request = MemberUpdateRequest { id, peer_ur_ls: args.peer_urls.checked()? };
     let call = async |member: Connection| member.cluster().member_update(request.clone()).await;
     let reply = client.call_once("member update", call).await?;
+    warn_of_urls(id, &reply.members);
     output.print(&changed(id, "updated in", reply.header, reply.members))
 }
 
@@ -377,6 +416,32 @@ mod tests {
     fn peer_urls_need_a_scheme() {
         assert!(checked_url("http://a:2380").is_ok());
         assert!(checked_url("a:2380").is_err());
+    }
+
+    #[test]
+    fn peer_url_that_does_not_fit_the_cluster_is_named() {
+        let member = |id, peer_urls: &str, client_urls: &str| Member {
+            id,
+            peer_ur_ls: peer_urls.split(',').map(str::to_owned).collect(),
+            client_ur_ls: client_urls.split_terminator(',').map(str::to_owned).collect(),
+            ..Member::default()
+        };
+        for (existing, added, expected) in [
+            ("https://a:2380", "http://b:2380", Some("is for plaintext, but all other")),
+            ("http://a:2380", "https://b:2380", Some("is for TLS, but all other")),
+            ("https://a:2380", "http://a:2379", Some("is a client URL of member 1")),
+            ("https://a:2380", "https://b:2379", Some("on which the members serve clients")),
+            ("https://a:2380", "https://b:2380", None),
+            ("https://a:2380", "http://b:2380,https://b:2380", None),
+            ("http://a:2380,https://a:2380", "http://b:2380", None),
+            ("https://c:2379", "https://b:2379", None),
+        ] {
+            let members = [member(1, existing, "https://a:2379"), member(2, added, "")];
+            match (url_mismatch(2, &members[1].peer_ur_ls[0], &members), expected) {
+                (Some(found), Some(expected)) => assert!(found.contains(expected), "{found}"),
+                (found, expected) => assert_eq!(found.as_deref(), expected, "{added}"),
+            }
+        }
     }
 
     #[test]

@@ -37,7 +37,7 @@ fn ignored_cors_is_refused_only_beside_a_list_that_may_be_wider() {
 
 /// Both ports demand certificates. `CLIENT` and `PEER` stand for more keys of their sections.
 const SECURED: &str = "listen-client-urls: https://127.0.0.1:1\nadvertise-client-urls: https://a:1\n\
-                       listen-peer-urls: https://127.0.0.1:2\n\
+                       listen-peer-urls: https://127.0.0.1:2\ninitial-advertise-peer-urls: https://a:2\n\
                        client-transport-security: {cert-file: c, key-file: k, trusted-ca-file: a, CLIENT}\n\
                        peer-transport-security: {cert-file: c, key-file: k, trusted-ca-file: a, PEER}\n";
 
@@ -218,5 +218,26 @@ fn peer_files_serve_only_for_dialing_behind_a_proxy() {
     ] {
         let error = load_with(&format!("{PROXY} {CA} {flags}"), &[]).expect_err(flags).to_string();
         assert!(error.contains("needs an https:// URL"), "{flags}: {error}");
+    }
+}
+
+#[test]
+fn advertised_scheme_without_a_listener_draws_a_warning() {
+    let client = |listen: &str, advertised: &str| {
+        format!("--auto-tls --listen-client-urls {listen} --advertise-client-urls {advertised}")
+    };
+    for (line, is_mismatch) in [
+        (client("https://127.0.0.1:1", "http://a:1"), true),
+        (client("https://127.0.0.1:1", "http://a:2"), true),
+        (client("https://127.0.0.1:1,http://127.0.0.1:2", "http://a:1"), true),
+        (client("http://127.0.0.1:1", "https://a:1"), true),
+        ("--peer-auto-tls --listen-peer-urls https://127.0.0.1:2380".to_owned(), true),
+        (client("https://127.0.0.1:1", "https://a:1"), false),
+        (client("https://127.0.0.1:1,http://127.0.0.1:1", "http://a:1"), false),
+        (client("http://127.0.0.1:1", "https://a:443"), false),
+    ] {
+        let notices = config(&line).notices;
+        let has_warning = notices.iter().any(|notice| notice.contains("the same scheme"));
+        assert_eq!(has_warning, is_mismatch, "{line}: {notices:?}");
     }
 }

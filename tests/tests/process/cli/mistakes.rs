@@ -109,6 +109,18 @@ fn permission_that_misses_its_keys_draws_a_warning() -> Outcome {
     Ok(())
 }
 
+#[test]
+fn client_url_as_a_peer_url_draws_a_warning() -> Outcome {
+    let server = Server::start(&quorate())?;
+    let ended =
+        run(&server.url(), &format!("ctl member add b --learner --peer-urls {}", server.url()))?;
+    ensure!(
+        ended.code == Some(0) && ended.errors.contains("is a client URL of member"),
+        "{ended:?}"
+    );
+    Ok(())
+}
+
 /// Returns a cluster of which only member 0 has come back from a power cut.
 fn after_power_cut() -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::start_direct(&quorate(), 3)?;
