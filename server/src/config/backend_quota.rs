@@ -10,8 +10,8 @@ const FILE_FLAG: &str = "quorate-backend-quota-file";
 /// The file in `--start-dir` that a member without the flag reads.
 const FILE_IN_START_DIR: &str = "backend-quota";
 const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
-/// A smaller size in the file has lost its unit, or most of its digits.
-const FILE_QUOTA_BYTES_MIN: u64 = 64 << 10;
+/// A smaller size has lost its unit, or most of its digits. The file must not have it. etcd's flag may, with a warning.
+pub(super) const QUOTA_BYTES_USUAL_MIN: u64 = 64 << 10;
 
 /// The file with the quota of the store.
 #[derive(Clone, Debug)]
@@ -54,7 +54,7 @@ fn parse(bytes: &[u8]) -> Result<Option<u64>, String> {
     }
     let size = size_flag(text).map_err(|_| format!("the file holds no valid size; {REMEDY}"))?;
     match quota_of(size) {
-        Some(bytes) if bytes < FILE_QUOTA_BYTES_MIN => Err(format!(
+        Some(bytes) if bytes < QUOTA_BYTES_USUAL_MIN => Err(format!(
             "a quota of {bytes} bytes is below the minimum of 64Ki; add a unit, as in 8Gi"
         )),
         quota => Ok(quota),

@@ -20,6 +20,8 @@ const QUOTA_BYTES_USUAL_MAX: u64 = 8 << 30;
 const REQUEST_BYTES_USUAL_MAX: usize = 10 << 20;
 /// The largest value of `--max-request-bytes`. One record of the log holds a whole request.
 pub(crate) const REQUEST_BYTES_MAX: usize = 128 << 20;
+/// A smaller size for requests or buffers has probably lost its unit.
+const BUFFER_BYTES_USUAL_MIN: u64 = 4 << 10;
 const CACHE_BYTES_MIN: u64 = 1 << 20;
 /// Below this memory limit, the default buffers of the store shrink in proportion.
 const FULL_BUFFERS_MEMORY_BYTES: u64 = 512 << 20;
@@ -61,6 +63,7 @@ pub(super) fn config_and_faults(
 fn read(settings: &Settings, mut notices: Vec<String>) -> Config {
     let features = features::read(settings, &mut notices);
     warn_of_large_limits(settings, &mut notices);
+    warn_of_missing_units(settings, &mut notices);
     let (cluster, mut join) = first_start::read(settings, &mut notices);
     let mut listen = listen(settings);
     let member = member(settings, &mut notices);
@@ -115,6 +118,28 @@ fn warn_of_large_limits(settings: &Settings, notices: &mut Vec<String>) {
     if u64::try_from(settings.integer("quota-backend-bytes")).unwrap_or(0) > QUOTA_BYTES_USUAL_MAX {
         let label = settings.label("quota-backend-bytes");
         notices.push(format!("{label} is above 8 GiB, the largest quota that etcd recommends"));
+    }
+}
+
+/// Warns of a size that is too small for any use, such as the 8 of a user who means 8 GiB.
+fn warn_of_missing_units(settings: &Settings, notices: &mut Vec<String>) {
+    let quota_bytes = u64::try_from(settings.integer("quota-backend-bytes")).unwrap_or(0);
+    let mut check = |name, bytes, usual_min, example| {
+        // Each of these flags gives 0 a meaning of its own, or refuses it.
+        if (1..usual_min).contains(&bytes) {
+            let label = settings.label(name);
+            notices.push(format!(
+                "{label} is only {bytes} bytes; if you meant more, add a unit, as in {example}"
+            ));
+        }
+    };
+    check("quota-backend-bytes", quota_bytes, backend_quota::QUOTA_BYTES_USUAL_MIN, "8Gi");
+    for (name, example) in [
+        ("max-request-bytes", "2Mi"),
+        ("quorate-window-bytes", "8Mi"),
+        ("quorate-client-bytes", "512Mi"),
+    ] {
+        check(name, settings.number(name), BUFFER_BYTES_USUAL_MIN, example);
     }
 }
 

@@ -299,3 +299,20 @@ fn end_of_the_help_names_each_flag_without_effect() {
     let used = flags::FLAGS.iter().filter(|flag| matches!(flag.support, flags::Support::Used(_)));
     assert_eq!(shown, used.count());
 }
+
+#[test]
+fn size_without_its_unit_draws_a_warning() {
+    for flag in flags::FLAGS.iter().filter(|flag| flag.name.ends_with("-bytes")) {
+        let name = flag.name;
+        let texts = match load_with(&format!("--{name} 8"), &[]) {
+            Ok(config) => config.notices,
+            Err(refusal) => vec![refusal.0],
+        };
+        let names_unit =
+            |text: &String| text.contains("is only 8 bytes") || text.contains("(1 MiB)");
+        assert!(texts.iter().any(names_unit), "--{name}: {texts:?}");
+        assert_eq!(config(&format!("--{name} 8Mi")).notices, Vec::<String>::new());
+    }
+    assert!(config("--quota-backend-bytes 8192").notices[0].ends_with("as in 8Gi"));
+    assert!(config("--quota-backend-bytes -1 --quorate-window-bytes 0").notices.is_empty());
+}
