@@ -6,6 +6,7 @@ use std::sync::Arc;
 use http::header::{CONTENT_TYPE, LOCATION, ORIGIN};
 use http::{Method, Request, Response, StatusCode, Version};
 use tokio::sync::watch;
+use tonic::Status;
 
 use super::link::{Link, PageTrust};
 use super::path;
@@ -63,6 +64,10 @@ impl Router {
                     None => plain(StatusCode::SERVICE_UNAVAILABLE, "the member is stopping\n"),
                 }
             }
+        } else if let Some(set) =
+            self.pages.filter(|_| has_grpc_type(&request) && is_call(&request))
+        {
+            wrong_port(set)
         } else {
             request.extensions_mut().insert(account.clone());
             // Without the box, each RPC would carry the memory of this future.
@@ -155,15 +160,31 @@ impl Router {
 /// Pages and the gateway are served over HTTP/2 too. So a request that could be for either must have the content type of
 /// gRPC.
 fn is_call<B>(request: &Request<B>) -> bool {
-    let content_type = request.headers().get(CONTENT_TYPE).map(|value| value.as_bytes());
-    let is_grpc = content_type.is_some_and(|value| value.starts_with(b"application/grpc"));
     // A gRPC path is `/package.Service/Method`, which needs neither cleaning nor decoding.
     let is_post_to_method = || {
         let path = request.uri().path();
         let is_plain = !path.contains('%') && path::redirect(request.uri(), true).is_none();
         request.method() == Method::POST && is_plain && !gateway::is_gateway_path(path)
     };
-    request.version() == Version::HTTP_2 && (is_grpc || is_post_to_method())
+    request.version() == Version::HTTP_2 && (has_grpc_type(request) || is_post_to_method())
+}
+
+fn has_grpc_type<B>(request: &Request<B>) -> bool {
+    let content_type = request.headers().get(CONTENT_TYPE).map(|value| value.as_bytes());
+    content_type.is_some_and(|value| value.starts_with(b"application/grpc"))
+}
+
+/// Refuses an RPC to a listener that serves only these pages. gRPC turns etcd's 404 into the same code, but loses its text.
+fn wrong_port(set: PageSet) -> Response<ReplyBody> {
+    let text = match set {
+        PageSet::HealthAndMetrics => {
+            "this port is for metrics (--listen-metrics-urls); clients use --listen-client-urls"
+        }
+        PageSet::All => {
+            "this port is for HTTP (--listen-client-http-urls); gRPC clients use --listen-client-urls"
+        }
+    };
+    Status::unimplemented(text).into_http::<()>().map(|()| ReplyBody::page(String::new()))
 }
 
 /// Returns the response on a connection that its budget has closed.

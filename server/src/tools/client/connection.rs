@@ -32,6 +32,11 @@ pub(super) const NOT_READY: &str = "there is no connection available";
 /// The meaning of [`NOT_READY`], for people.
 pub(crate) const AWAITS_QUORUM: &str = "the member runs, but waits for a quorum";
 
+/// tonic reads a page of a web server as a gRPC message, and fails with this text. Older members and etcd send such a page.
+const NO_GRPC_MESSAGE: &str = "invalid compression flag";
+/// Precedes the status of that page in tonic's text.
+const HTTP_STATUS: &str = "response with status: ";
+
 /// The default of gRPC.
 const REPLY_BYTES_MAX: usize = 4 << 20;
 
@@ -203,6 +208,13 @@ pub(crate) fn or_unsupported<T>(
 pub(super) fn reason(status: &Status) -> String {
     match status.message() {
         NOT_READY => format!("{NOT_READY}: {AWAITS_QUORUM}"),
+        text if text.contains(NO_GRPC_MESSAGE) => {
+            let response = text.split_once(HTTP_STATUS).map_or("a page", |(_, response)| response);
+            format!(
+                "this port answers with HTTP ({response}) instead of gRPC, as a port for metrics or peers does; use a port \
+                 of --listen-client-urls, usually 2379"
+            )
+        }
         _ => status_reason(status),
     }
 }
@@ -210,4 +222,19 @@ pub(super) fn reason(status: &Status) -> String {
 /// Whether another member may answer where this one did not.
 pub(crate) fn is_lost(status: &Status) -> bool {
     status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_instead_of_a_response_points_to_the_client_port() {
+        let status = Status::internal(
+            "protocol error: received message with invalid compression flag: 52 (valid flags are 0 and 1) while \
+             receiving response with status: 404 Not Found",
+        );
+        let reason = reason(&status);
+        assert!(reason.starts_with("this port answers with HTTP (404 Not Found)"), "{reason}");
+    }
 }

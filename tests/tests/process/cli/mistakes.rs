@@ -121,6 +121,27 @@ fn client_url_as_a_peer_url_draws_a_warning() -> Outcome {
     Ok(())
 }
 
+#[test]
+fn wrong_port_as_an_endpoint_is_named() -> Outcome {
+    let Ports { client, peer } = Ports::free()?;
+    let [http, metrics] = [client, peer].map(|port| format!("http://127.0.0.1:{port}"));
+    let flags =
+        [format!("--listen-client-http-urls={http}"), format!("--listen-metrics-urls={metrics}")];
+    let mut server = Server::spawn(&quorate().with(&[&flags[0], &flags[1]]), Ports::free()?)?;
+    server.wait_log("ready to serve client requests", START_DEADLINE)?;
+    let save = format!("snapshot save {}", server.folder().join("saved.db").display());
+    for (url, purpose) in
+        [(metrics, "metrics"), (http, "HTTP"), (server.peer_url(), "other members")]
+    {
+        for line in ["ctl get a", "ctl --user a:b get a", "ctl endpoint health", &save] {
+            let ended = run(&url, line)?;
+            let is_named = ended.errors.contains(&format!("this port is for {purpose}"));
+            ensure!(ended.code != Some(0) && is_named, "{url}: {line}: {ended:?}");
+        }
+    }
+    Ok(())
+}
+
 /// Returns a cluster of which only member 0 has come back from a power cut.
 fn after_power_cut() -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::start_direct(&quorate(), 3)?;
