@@ -18,6 +18,7 @@ mod job;
 pub(super) mod keys;
 mod last_entry;
 mod list;
+mod parent;
 mod plaintext;
 mod report;
 mod restore;
@@ -38,6 +39,7 @@ pub(super) use self::download::Endpoints;
 use self::invocation::Invocation;
 use self::job::JobSettings;
 use self::keys::KeyFile;
+pub(super) use self::parent::backups_below;
 use self::plaintext::Guard;
 pub use self::restore::announce_refused;
 pub(super) use self::restore::{RestoreFlags, announce, restore_with};
@@ -136,19 +138,31 @@ fn dispatch(
             runtime()?.block_on(save::delete(&start(&args.place)?, args, report))
         }
         SnapshotCommand::History(args) => {
-            runtime()?.block_on(history::run(&start(&args.place)?.archive()?, args))
+            let invocation = start(&args.place)?;
+            let command = async { history::run(&invocation.archive()?, args).await };
+            runtime()?.block_on(parent::explained(&invocation.place, command))
         }
         SnapshotCommand::Merge(args) => {
-            runtime()?.block_on(archive::merge(&start(&args.place)?.archive()?, args))
+            let invocation = start(&args.place)?;
+            let command = async { archive::merge(&invocation.archive()?, args).await };
+            runtime()?.block_on(parent::explained(&invocation.place, command))
         }
         SnapshotCommand::Status(args) => {
-            runtime()?.block_on(status::run(&start(&args.place)?, args))
+            let invocation = start(&args.place)?;
+            let command = status::run(&invocation, args);
+            runtime()?.block_on(parent::explained(&invocation.place, command))
         }
         SnapshotCommand::Usage(args) => runtime()?.block_on(usage::run(&start(&args.place)?, args)),
-        SnapshotCommand::Verify(args) => runtime()?.block_on(status::verify(&start(&args.place)?)),
+        SnapshotCommand::Verify(args) => {
+            let invocation = start(&args.place)?;
+            let command = status::verify(&invocation);
+            runtime()?.block_on(parent::explained(&invocation.place, command))
+        }
         SnapshotCommand::Restore(args) => {
             let config = restore::begin(args)?;
-            runtime()?.block_on(restore::run(&start(&args.place)?, args, config, report))
+            let invocation = start(&args.place)?;
+            let command = restore::run(&invocation, args, config, report);
+            runtime()?.block_on(parent::explained(&invocation.place, command))
         }
         SnapshotCommand::List(args) => {
             runtime()?.block_on(list::run(&start(&args.place)?.place, args))

@@ -4,11 +4,13 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::bucket::Bucket;
 use quorate_harness::login::Login;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::{Ports, START_DEADLINE, Server};
 use quorate_harness::tool::{Ended, Tool};
 
+use crate::backup::archive::fixture::{Fixture, assert_fails};
 use crate::cluster::slow_disk::until;
 use crate::{Outcome, quorate};
 
@@ -140,6 +142,32 @@ fn wrong_port_as_an_endpoint_is_named() -> Outcome {
         }
     }
     Ok(())
+}
+
+#[test]
+fn folder_above_an_archive_names_the_archive() -> Outcome {
+    let (mut it, bucket) = (Fixture::start(&quorate())?, Bucket::start()?);
+    it.variables = bucket.variables();
+    let directory = it.path("all").display().to_string();
+    for top in [directory.as_str(), "s3://bucket"] {
+        it.archive = format!("{top}/shop/archive");
+        it.followed()?.stop()?;
+        let advice = format!("name its archive, {}", it.archive);
+        for parent in [top, &format!("{top}/shop")] {
+            let restore = ["restore", parent, "--data-dir=restored"];
+            assert_fails(&mut it.command(&restore), &[&advice])?;
+            assert_fails(it.command(&restore).arg("--to-revision=1"), &[&advice])?;
+            for name in ["status", "verify", "history"] {
+                assert_fails(&mut it.command(&[name, parent]), &[&advice])?;
+            }
+        }
+    }
+    let ended = run(&it.server.url(), &format!("ctl undelete a --source {directory}"))?;
+    ensure!(ended.code == Some(1) && ended.errors.contains("name its archive"), "{ended:?}");
+
+    let mut save = it.command(&["save", "s3://bucket/saved/1.db", "--endpoints", &it.server.url()]);
+    ensure!(save.output()?.status.success());
+    assert_fails(&mut it.command(&["status", "s3://bucket/saved"]), &["name one of its snapshots"])
 }
 
 /// Returns a cluster of which only member 0 has come back from a power cut.

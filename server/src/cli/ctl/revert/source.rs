@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 
 use clap::Args;
 use clap::builder::StringValueParser;
+use quorate_proto::jobs::Fault;
 
 use crate::cli::common::failure::Failure;
 use crate::cli::common::flags::{ArgForms as _, Sourced, WithSource, hex_id, shell_flag};
@@ -70,7 +71,19 @@ impl SourceFlags {
                 Snapshot::open(file, &location.to_string()).await?,
             ))
         };
-        match opened.await {
+        let opened = opened.await;
+        // A folder above an archive is an error in a bucket, and passes for an archive on a disk.
+        let may_be_parent = match &opened {
+            Ok(backup) => matches!(backup, Backup::Archive(..)),
+            Err(error) => error.fault() == Fault::MissingSnapshot,
+        };
+        if may_be_parent
+            && let Ok(location) = Location::parse(place)
+            && let Some(reason) = snapshot::backups_below(&location).await
+        {
+            return Err(Failure::new(Failure::ERROR, reason));
+        }
+        match opened {
             Ok(Backup::Snapshot(_)) if timeline.is_some() => {
                 Err(Failure::arguments("a snapshot has no timelines; remove --timeline"))
             }

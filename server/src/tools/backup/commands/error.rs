@@ -81,6 +81,9 @@ pub(crate) enum SnapshotError {
     Doubt { target: String, reason: String },
     #[error("cannot {action}: {error}")]
     During { action: &'static str, error: Box<SnapshotError> },
+    /// The command has failed with `error`, because it names the folder above a backup. `reason` names that backup.
+    #[error("{reason}")]
+    Parent { reason: String, error: Box<SnapshotError> },
 }
 
 /// Names the directory of the decrypted copy, if that directory may be the cause.
@@ -125,7 +128,7 @@ impl SnapshotError {
             Self::Archive { error, .. } => archive_fault(error),
             Self::Defects { .. } => Fault::Defects,
             Self::Doubt { .. } => Fault::Doubt,
-            Self::During { error, .. } => error.fault(),
+            Self::During { error, .. } | Self::Parent { error, .. } => error.fault(),
             _ => Fault::Other,
         }
     }
