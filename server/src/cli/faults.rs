@@ -28,7 +28,7 @@ pub fn with_other_faults(
         match command.try_get_matches_from_mut(std::iter::once(program).chain(words)) {
             Ok(_) => valid.extend(words),
             Err(error) if error.use_stderr() => {
-                faults.push(in_one_line(&with_better_hint(error)));
+                faults.push(in_one_line(&with_better_hint(error, true)));
                 invalid_names.extend(without_dashes(&words[0]).and_then(|it| it.split('=').next()));
             }
             Err(_help) => {}

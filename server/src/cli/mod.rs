@@ -23,7 +23,7 @@ mod tests;
 
 use std::ffi::OsString;
 
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, Command, FromArgMatches as _, Subcommand};
 
 use crate::config;
@@ -68,7 +68,15 @@ pub fn parse_args(args: impl IntoIterator<Item = OsString>) -> Result<ArgMatches
     member_command()
         .try_get_matches_from(&args)
         .or_else(|_| command().try_get_matches_from(&args))
-        .map_err(with_better_hint)
+        .map_err(|error| with_better_hint(error, takes_member_flags(&args)))
+}
+
+/// Returns whether the command that `args` name has the flags of a member.
+fn takes_member_flags(args: &[OsString]) -> bool {
+    let root = command();
+    let words = args.iter().skip(1);
+    let named = words.fold(&root, |command, word| command.find_subcommand(word).unwrap_or(command));
+    config::member_args().all(|flag| named.get_arguments().any(|own| own.get_id() == flag.get_id()))
 }
 
 /// The names of flags in other programs, and the flags of this one.
@@ -82,7 +90,7 @@ const FOREIGN_FLAGS: [(&str, &str); 6] = [
 ];
 
 /// Names what the user probably meant, where clap would name a flag with similar letters.
-fn with_better_hint(mut error: clap::Error) -> clap::Error {
+fn with_better_hint(mut error: clap::Error, takes_member_flags: bool) -> clap::Error {
     let text = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.clone(),
         _ => String::new(),
@@ -94,8 +102,19 @@ fn with_better_hint(mut error: clap::Error) -> clap::Error {
         );
         return clap::Error::raw(error.kind(), text);
     }
-    if let Some((_, ours)) = FOREIGN_FLAGS.iter().find(|(theirs, _)| *theirs == flag) {
-        error.insert(ContextKind::SuggestedArg, ContextValue::String((*ours).to_owned()));
+    let foreign = FOREIGN_FLAGS.iter().find(|(theirs, _)| *theirs == flag);
+    let meant = foreign.map(|(_, ours)| (*ours).to_owned());
+    let meant = meant.or_else(|| Some(format!("--{}", config::meant_flag_name(&flag)?)));
+    if let Some(meant) =
+        meant.filter(|_| takes_member_flags && error.kind() == ErrorKind::UnknownArgument)
+    {
+        // The usage line of a subcommand repeats the flag that clap has suggested.
+        let former = text(ContextKind::SuggestedArg);
+        let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
+        if !former.is_empty() && former != meant && usage.contains(&former) {
+            error.remove(ContextKind::Usage);
+        }
+        error.insert(ContextKind::SuggestedArg, ContextValue::String(meant));
     }
     let hint = match subcommand.as_str() {
         "start" | "run" | "serve" | "server" => {

@@ -64,3 +64,22 @@ fn help_shows_working_flags_first_and_names_all() {
         assert!(is_named, "--{name}: {help}");
     }
 }
+
+#[test]
+fn flag_with_a_wrong_prefix_suggests_the_real_flag() {
+    let error = |line: &str| parse(line).expect_err(line).to_string();
+    for flag in config::member_args() {
+        let name = flag.get_id().as_str();
+        let Some(bare) = name.strip_prefix("quorate-") else { continue };
+        assert!(error(&format!("--{bare}")).contains(&format!("exists: '--{name}'")), "{bare}");
+    }
+    assert!(error("--quorate-join=http://a:1").contains("exists: '--join'"));
+    for command in ["snapshot restore a.db", "snapshot resume a", "migrate"] {
+        let text = error(&format!("{command} --compress"));
+        assert!(
+            text.contains("exists: '--quorate-compress'") && !text.contains("--cors"),
+            "{text}"
+        );
+    }
+    assert!(!error("snapshot save a.db --compress").contains("--quorate-compress"));
+}

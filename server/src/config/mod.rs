@@ -65,7 +65,7 @@ pub(crate) use flags::{
 };
 pub(crate) use http::{HttpConfig, authority, bare_host};
 pub(crate) use jwt::{Claims, Jwt};
-pub(crate) use near_miss::typos;
+pub(crate) use near_miss::{meant_flag_name, typos};
 pub(crate) use quotas::{KeyMistake, Quota, QuotaFile, QuotaSource, prefix_warning};
 pub(crate) use settings::BESIDE_FILE;
 pub use tls::Schemes;

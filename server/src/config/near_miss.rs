@@ -96,6 +96,11 @@ pub(super) fn meant_flag(name: &str) -> Option<&'static Flag> {
     Flag::named(near.min_by_key(|(typos, _)| *typos)?.1)
 }
 
+/// Returns the name of the flag that an unknown flag most probably stands for, as `quorate-compress` for `--compress`.
+pub(crate) fn meant_flag_name(typed: &str) -> Option<&'static str> {
+    meant_flag(typed).map(|flag| flag.name)
+}
+
 fn letters(text: &str) -> String {
     text.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect()
 }
