@@ -27,7 +27,12 @@ const GRPC_PORT: u16 = 443;
 /// The reason, for people, if the address is no address or a file for TLS is unusable.
 pub(crate) fn connector(address: &str) -> Result<Connector, String> {
     let address = url_of_target(address, "http");
-    let connector = Connector::of_endpoint(&address).map_err(|error| root_cause(&error))?;
+    let connector = Connector::of_endpoint(&address).map_err(|error| match address.split_once("://") {
+        Some((_, host)) if host.is_empty() || host.starts_with(':') => {
+            "the address has no host; write it like dns:///collector:4317 or http://collector:4317".to_owned()
+        }
+        _ => root_cause(&error),
+    })?;
     let connector = connector.with(|endpoint| endpoint.connect_timeout(SEND_TIMEOUT));
     let scheme = address.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
     match scheme.as_deref() {
@@ -189,8 +194,14 @@ mod tests {
             assert_eq!(url_of_target(target, "http"), expected);
             assert_eq!(url_of_target(expected, "https"), expected, "a URL stays as it is");
         }
-        for target in ["dns:///", "xds:///a", "dns:///a b"] {
+        for target in ["xds:///a", "dns:///a b"] {
             assert!(connector(target).is_err(), "{target}");
+        }
+        for target in ["dns:///", "dns:", "dns://192.0.2.1:53/", "passthrough:///", "https://"] {
+            assert!(
+                connector(target).is_err_and(|error| error.contains("has no host")),
+                "{target}"
+            );
         }
     }
 
