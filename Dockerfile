@@ -18,7 +18,7 @@ COPY --from=manifests /quorate .
 RUN cargo build --profile "$PROFILE" --locked --package quorate-server --package quorate-operator --lib
 COPY . .
 # Cargo compares modification times, and the copied files are older than the empty libraries.
-RUN touch server/src/lib.rs operator/src/lib.rs \
+RUN touch server/src/lib.rs server/*/src/lib.rs operator/src/lib.rs \
     && cargo build --profile "$PROFILE" --locked --package quorate-server --package quorate-operator --bin quorate --bin quorate-operator
 RUN operator/build-image quorate:files /image.tar --server "target/$PROFILE/quorate" --operator "target/$PROFILE/quorate-operator" \
     && mkdir /image \

@@ -525,9 +525,9 @@ fn job_label_of_members_names_etcd_only_on_request() {
 /// The files that define metrics.
 const SOURCES: [&str; 5] = [
     include_str!("../src/metrics.rs"),
-    include_str!("../../server/src/telemetry/metrics.rs"),
-    include_str!("../../server/src/telemetry/grpc.rs"),
-    include_str!("../../server/src/telemetry/handled.rs"),
+    include_str!("../../server/member/src/telemetry/metrics.rs"),
+    include_str!("../../server/member/src/telemetry/grpc.rs"),
+    include_str!("../../server/member/src/telemetry/handled.rs"),
     // A library defines the metrics of the process.
     "\"process_resident_memory_bytes\"",
 ];

@@ -1,140 +1,50 @@
 //! Quorate: a replicated key-value store with the API of etcd v3.
 //!
-//! This crate holds a *member*, which serves the keys, and the *tools* in the same binary, such as `quorate ctl`.
-//! This page maps both, and follows requests through a member. Each folder begins with a page of its own.
+//! The binary `quorate` is a *member*, which serves the keys, and a set of commands, such as `quorate ctl`. This page maps
+//! the six crates that make up the binary. The page of [`quorate_member`] follows a write, a read and a watch event
+//! through a member. Each crate and each folder begins with a page of its own.
 //!
-//! # Overview of a member
+//! # The crates
 //!
 //! ```text
-//!   clients                                       other members
-//!      |                                                |
-//!  net, http                                        net, peer
-//!      |                                                |
-//!  grpc, api                                            |  raft messages
-//!      |   |                                            |
-//!      |   +--- writes, lease requests ---+             |
-//!      |                                  v             v
-//!      |                          +--- owner thread ------------------+
-//!      |  reads, watch events     |  runtime::Owner                   |
-//!      |                          |  replica: consensus,              |
-//!      |                          |           state_machine, lease    |
-//!      |                          +-----|----------------------|------+
-//!      v                                v                      v
-//!  watch, mvcc::read  <-------  mvcc: keys in memory     storage::wal: log
-//!                                       |
-//!                                       +-- flusher thread --> storage::state
+//!                +--> member --+
+//!  this crate ---+             +--> storage --> logic
+//!                +--> backup --+        `-----> base
 //! ```
 //!
-//! Only the *owner thread* changes the state of a member. It runs the [`replica`], which does no I/O: the replica
-//! takes events, such as a request or a tick, and returns effects, such as a write to the log. The [`runtime`]
-//! performs the effects. So the simulator in `tests/` can run the same code with a simulated disk and clock, and
-//! repeat each run from its seed.
+//! A crate may use every crate to its right.
 //!
-//! # The layers
+//! - [`quorate_member`]: the threads, connections and services of a running member, and its settings, logs and metrics.
+//! - [`quorate_backup`]: snapshots and archives, restores, and the conversion of etcd's data. Needs no running member.
+//! - [`quorate_storage`]: the files of a member, and their recovery. Only this crate knows redb.
+//! - [`quorate_logic`]: Raft, keys, leases, users and watches, without I/O or a clock.
+//! - [`quorate_base`]: the calls that only Linux has, and text for people.
 //!
-//! Imports point down. `tests/tidy` lists which folder may import which, and checks it.
+//! # The folders of this crate
 //!
-//! 1. The two entries:
-//!    - [`cli`]: the command tree, which starts either a member or a tool. Must not share memory with a member.
-//!    - [`server`]: starts and stops all parts of a member in the right order. Must not contain any other logic.
-//! 2. [`tools`]: the engines of the commands, such as backups, undo and the console.
-//! 3. [`member`]: the threads, connections and services of a running member.
-//! 4. [`storage`]: the files of a member.
-//! 5. [`logic`]: Raft, keys, leases, users and watches, without I/O or a clock.
-//! 6. The base:
-//!    - [`config`]: the settings, from flags and environment variables. Must not start anything.
-//!    - [`telemetry`]: logs and metrics. Must not use any other folder but `platform`.
-//!    - `platform`: the calls that only Linux has, and their substitutes on macOS. Must not use any other folder.
-//!    - `text`: decodes text files, and writes bytes, sizes and numbers for people. Must not use any other folder.
+//! There are two entry points:
 //!
-//! # A write
+//! - [`cli`]: the command tree, which starts either a member or a command. Must not share memory with a member.
+//! - [`lifecycle`]: starts and stops all parts of a member in the right order. Must not contain any other logic.
 //!
-//! 1. The [`api`] checks the request, encodes it as a command, and queues it for the owner thread in its turn.
-//! 2. The owner thread takes all waiting requests at once. The replica proposes them as one batch. A follower
-//!    forwards the batch to the leader.
-//! 3. The leader sends the new entries to its followers, and at the same time appends them to its own log. One
-//!    `fdatasync` covers the whole batch. Requests that arrive during the sync form the next batch.
-//! 4. An entry is committed once a quorum has it on disk. Then each member applies it: the [`state_machine`]
-//!    changes the key index and adds the new rows to the *recent window* in memory.
-//! 5. The member that got the request replies. If the reply needs previous values, the API reads them now.
-//! 6. Later the flusher thread writes the new rows to the state store. The same transaction stores the index of
-//!    the last applied entry. Until then, the rows are in the log.
+//! The other folders are the engines of commands. A command runs in a process of its own, and reaches a running member
+//! only as a client.
 //!
-//! # A read
+//! - `client`: connects and logs in to a cluster. Must not read flags or store anything.
+//! - `rehearsal`: replays the WAL of a running etcd in a scratch store, and compares hashes. Must not write to etcd.
+//! - `undo`: plans and writes an undelete or a revert. Must not read flags or print.
+//! - `console`: serves the pages of `quorate console`. Must not send any request that writes.
+//! - `yaml`: shows stored Kubernetes objects as YAML. Must not trust a value, nor encode one.
 //!
-//! 1. The member asks the leader for a *read index*: the last committed entry. The leader first confirms with a
-//!    quorum that it still leads. Reads that wait at the same time share this question. A leader without other
-//!    voters skips it.
-//! 2. The member waits until it has applied that entry. A serializable read skips both steps.
-//! 3. The API reads the keys at a fixed revision, without the owner thread. [`mvcc::read`] finds them in the key
-//!    index, and their rows in the recent window or in the state store. It takes steps of at most 1,000 keys, so
-//!    that a large range does not delay writes.
-//!
-//! # A watch event
-//!
-//! 1. The owner thread reports that it has applied entries.
-//! 2. The [`watch`] hub takes the new rows from the recent window, and wakes the streams that watch their keys.
-//! 3. Each stream sends the events as fast as its client reads. A lagging watcher reads old events from the state
-//!    store.
-//!
-//! # A lease
-//!
-//! Entries of the log grant and revoke leases. Renewals need no entry: only the leader knows when a lease expires,
-//! and a follower forwards renewals to it in batches. When a lease expires, the leader proposes to revoke it. This
-//! deletes all keys of the lease in one revision.
-//!
-//! # A failed member
-//!
-//! If the process of the leader exits, its followers see their connections end, and elect a leader at once. Any other
-//! failure of the leader takes an election timeout. A member that reaches no quorum holds calls in front of the owner
-//! thread, and refuses them if their client will try another member.
-//!
-//! # A lagging member
-//!
-//! The leader keeps the newest entries in memory, and sends them to members that were disconnected. Another
-//! thread reads older entries from the WAL. If the WAL lacks them too, the leader sends a *state snapshot* instead:
-//! all keys and records after one entry.
-//! The member stores the snapshot next to its state store, and starts again with it.
-//!
-//! # Invariants
-//!
-//! - An acknowledged write is on the disks of a quorum, and synced. No flag changes this.
-//! - A row never changes. Only compaction deletes rows, oldest first.
-//! - The recent window evicts a row only after readers can find it in the state store.
-//! - No entry is applied twice. The state store has the index of the last applied entry, written in the same
-//!   transaction as the changes.
-//! - After an I/O error of the log or the state store, the process ends. No client gets such an error as a reply.
-//!
-//! # Left out on purpose
-//!
-//! - No cache of replies.
-//! - No reads that rely on the clock of the leader instead of a quorum.
-//! - No timer that delays a sync to collect more writes.
-//! - No queue that clients can fill without limit.
-//! - No lock that is held across an `await`.
-//!
-//! [`api`]: member::api
-//! [`mvcc::read`]: logic::mvcc::read
-//! [`replica`]: logic::replica
-//! [`runtime`]: member::runtime
-//! [`state_machine`]: logic::state_machine
-//! [`watch`]: logic::watch
+//! `tests/tidy` lists which folder of a crate may import which, and checks it.
 
 // This crate is not published, and CI builds its pages with their private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
 pub mod cli;
-pub mod config;
-mod etcd_version;
-pub mod logic;
-pub mod member;
-mod platform;
-mod process_memory;
-pub mod server;
-pub mod storage;
-pub mod telemetry;
-mod text;
-pub mod tools;
-
-// Only for `main.rs`, which is a crate of its own.
-pub use crate::platform::{leave_batch_policy, own_program, set_process_name};
+mod client;
+mod console;
+pub mod lifecycle;
+mod rehearsal;
+mod undo;
+mod yaml;

@@ -6,12 +6,14 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
+use quorate_base::platform::{leave_batch_policy, own_program, set_process_name};
+use quorate_member::config::{self, Config};
+use quorate_member::telemetry;
+use quorate_member::telemetry::Traces;
 use quorate_server::cli::{self, Tool, certs, ctl, demo, discovery, migrate, snapshot};
-use quorate_server::config::{self, Config};
-use quorate_server::storage::data_dir::exit;
-use quorate_server::storage::state::panics;
-use quorate_server::telemetry::Traces;
-use quorate_server::{leave_batch_policy, own_program, server, set_process_name, telemetry};
+use quorate_server::lifecycle;
+use quorate_storage::data_dir::exit;
+use quorate_storage::state::panics;
 
 /// Other systems keep their own allocator, because jemalloc has no background threads on macOS.
 #[cfg(target_os = "linux")]
@@ -97,7 +99,7 @@ fn end_process_on_panic() {
         }
         // redb panics if its file is damaged. The process then restarts or ends as it does for any other damage.
         if let Some(damaged) = panics::of_file(panic) {
-            if server::mark_after_panic(&damaged) {
+            if lifecycle::mark_after_panic(&damaged) {
                 // This call returns only if the restart has failed. The exit code of the damage then says more.
                 let _ = restart();
             }
@@ -137,7 +139,7 @@ fn run_member(mut config: Config) -> ExitCode {
         tracing::warn!("{notice}");
     }
     let result = match discovery::complete(&mut config) {
-        Ok(true) => server::run(&config),
+        Ok(true) => lifecycle::run(&config),
         Ok(false) => Ok(()),
         Err(error) => {
             telemetry::flush_logs();

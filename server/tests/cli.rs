@@ -80,10 +80,10 @@ fn only_the_journal_gets_priorities() {
 #[test]
 fn manual_lists_every_exit_code() {
     let manual = include_str!("../../docs/troubleshooting.md");
-    let own = include_str!("../src/storage/data_dir/error.rs").lines();
+    let own = include_str!("../storage/src/data_dir/error.rs").lines();
     let shared = include_str!("../../proto/src/member_exit.rs").lines();
     let lines = own.filter(|line| !line.contains("member_exit::")).chain(shared);
-    let constants = lines.filter_map(|line| line.trim().strip_prefix("pub const "));
+    let constants = lines.filter_map(|line| Some(line.split_once(" const ")?.1));
     let codes: Vec<&str> =
         constants.filter_map(|line| Some(line.split_once(": u8 = ")?.1)).collect();
     assert!(codes.len() > 10, "{codes:?}");

@@ -8,6 +8,6 @@
 mod shipped;
 
 fn main() -> std::process::ExitCode {
-    quorate_server::storage::wal::ALWAYS_ALLOCATES.get_or_init(|| ());
+    quorate_storage::wal::ALWAYS_ALLOCATES.get_or_init(|| ());
     shipped::main()
 }

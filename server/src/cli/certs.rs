@@ -13,7 +13,7 @@ use quorate_transport::issue::{self, Leaf, Pair, Usage, Validity};
 use quorate_transport::{Certificate, TlsError, unix_now};
 
 use super::common::flags::{Sourced, WithSource};
-use crate::server::write_private;
+use crate::lifecycle::write_private;
 
 const CLIENT_CA: &str = "ca";
 const PEER_CA: &str = "peer-ca";

@@ -17,6 +17,11 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use quorate_backup::archive::{Archive, Reader};
+use quorate_backup::encryption::Keyring;
+use quorate_backup::location::Location;
+use quorate_base::platform;
+use quorate_member::net::Connector;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use quorate_proto::shell::shell_word;
@@ -26,14 +31,9 @@ use tonic::transport::Channel;
 
 use super::certs::{self, CertsError};
 use super::common::flags::Sourced;
-use crate::member::net::Connector;
-use crate::platform;
-use crate::server::StopSignals;
-use crate::tools::backup::archive::{Archive, Reader};
-use crate::tools::backup::encryption::Keyring;
-use crate::tools::backup::location::Location;
-use crate::tools::client::{Credentials, DialOptions, Login};
-use crate::tools::console::Console;
+use crate::client::{Credentials, DialOptions, Login};
+use crate::console::Console;
+use crate::lifecycle::StopSignals;
 
 /// The common name of the client certificate.
 const USER: &str = "root";

@@ -2,8 +2,9 @@
 
 use std::ffi::OsString;
 
+use quorate_member::config::{self, in_clap_syntax, without_dashes};
+
 use super::{command, with_better_hint};
-use crate::config::{self, in_clap_syntax, without_dashes};
 
 /// Adds the other faults of the flags, the variables and the configuration file to the `first` error of `args`.
 ///

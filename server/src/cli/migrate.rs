@@ -4,18 +4,18 @@ use std::io::{self, Write as _};
 use std::sync::Arc;
 
 use clap::{Args, Subcommand};
+use quorate_backup::{Goal, MigrateError, Migration};
+use quorate_base::platform;
+use quorate_member::config::ConfigError;
+use quorate_storage::data_dir::{DataDir, exit};
+use quorate_storage::etcd::EtcdMember;
+use quorate_storage::os_fs::OsFs;
 
 use super::common::flags::ArgForms as _;
 use super::common::member_flags::{MemberFlags, hide_for_migration};
 use super::common::start_checks::check_other_settings;
 use super::rehearse;
-use crate::config::ConfigError;
-use crate::platform;
-use crate::server::{ServerError, preflight, setup};
-use crate::storage::data_dir::{DataDir, exit};
-use crate::storage::etcd::EtcdMember;
-use crate::storage::os_fs::OsFs;
-use crate::tools::backup::{Goal, MigrateError, Migration};
+use crate::lifecycle::{ServerError, preflight, setup};
 
 /// Why the command failed.
 #[derive(Debug, thiserror::Error)]
@@ -92,7 +92,7 @@ pub fn run(args: &MigrateArgs) -> Result<(), CommandError> {
     let mut warnings = preflight::check_files(&config, &migration).map_err(refused)?;
     preflight::check_listeners(&config).map_err(refused)?;
     warnings.extend(check_other_settings(&config)?);
-    let compression = crate::server::compression(&config);
+    let compression = crate::lifecycle::compression(&config);
     warnings.extend(migration.check(&setup, compression, config.member.drops_v2, goal)?);
     for warning in &warnings {
         say(&format!("Warning: {warning}."));

@@ -25,11 +25,10 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, Command, FromArgMatches as _, Subcommand};
-
-use crate::config;
-use crate::etcd_version::ETCD_VERSION;
-use crate::platform;
 pub use faults::with_other_faults;
+use quorate_base::etcd_version::ETCD_VERSION;
+use quorate_base::platform;
+use quorate_member::config;
 
 // The subcommands that `main` runs instead of a member. A doc comment here would replace the help text of the program.
 #[derive(Subcommand)]

@@ -8,19 +8,19 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use quorate_backup::{Forecast, Migration};
+use quorate_base::platform;
+use quorate_member::config::{self, Config, ConfigError};
+use quorate_storage::os_fs::OsFs;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::common::flags::{Sourced, WithSource};
 use super::common::login::{self, LoginFlags};
 use super::common::member_flags::{MemberFlags, hide_for_migration};
 use super::common::start_checks::check_other_settings;
-use crate::config::{self, Config, ConfigError};
-use crate::platform;
-use crate::server::{ServerError, preflight, setup};
-use crate::storage::os_fs::OsFs;
-use crate::tools::backup::{Forecast, Migration};
-use crate::tools::client::split_endpoints;
-use crate::tools::rehearsal::{self, HashInterval, Plan, Report};
+use crate::client::split_endpoints;
+use crate::lifecycle::{ServerError, preflight, setup};
+use crate::rehearsal::{self, HashInterval, Plan, Report};
 
 /// The time between two lines of progress on a terminal, and in a log.
 const PROGRESS_INTERVALS: (Duration, Duration) =
@@ -89,7 +89,7 @@ pub(super) fn run(args: &RehearseArgs) -> Result<(), ConfigError> {
     let signals = count_signals().map_err(cannot_start)?;
     let plan = Plan {
         setup: setup(&config, Arc::new(OsFs)).map_err(cannot_start)?,
-        compression: crate::server::compression(&config),
+        compression: crate::lifecycle::compression(&config),
         drops_v2: config.member.drops_v2,
         endpoints: endpoints(args, &config),
         credentials,

@@ -26,7 +26,7 @@ SETTLE_SECONDS = 8
 # A phase lasts at least so long, even if its work ends earlier, because the work may leave writes behind.
 COMPACTION_SECONDS = 15
 SHORT_WORK_SECONDS = 5
-# `FIRST_ROUND` in server/src/member/runtime/scrub_pace.rs.
+# `FIRST_ROUND` in server/member/src/runtime/scrub_pace.rs.
 SCRUB_DELAY_SECONDS = 60
 SCRUBS_METRIC = "quorate_state_store_scrubs_total"
 # etcd trims its Raft log after 10,000 entries. Until then, it sends a new member the log instead of a state snapshot.

@@ -4,9 +4,9 @@
 #![no_main]
 
 // The server keeps both modules private.
-#[path = "../../../server/src/member/net/authority.rs"]
+#[path = "../../../server/member/src/net/authority.rs"]
 mod authority;
-#[path = "../../../server/src/member/net/frames.rs"]
+#[path = "../../../server/member/src/net/frames.rs"]
 #[allow(dead_code)]
 mod frames;
 

@@ -3,11 +3,8 @@
 //! An input is a stored value. The decoder is private to the server, so this target includes its source.
 #![no_main]
 
-#[path = "../../../server/src/tools/manifest/mod.rs"]
+#[path = "../../../server/src/yaml/mod.rs"]
 mod manifest;
-#[allow(dead_code, reason = "the decoder uses a part")]
-#[path = "../../../server/src/text.rs"]
-mod text;
 
 use manifest::Secrets;
 use quorate_proto::shell::is_printable;

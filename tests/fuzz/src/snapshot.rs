@@ -3,9 +3,9 @@
 //! An input is a bbolt file. The target corrects the checksums of its meta pages.
 #![no_main]
 
-use quorate_server::storage::backup::{Image, ImageError};
-use quorate_server::storage::fs::{FileSystem as _, OpenMode};
-use quorate_server::storage::os_fs::OsFs;
+use quorate_storage::backup::{Image, ImageError};
+use quorate_storage::fs::{FileSystem as _, OpenMode};
+use quorate_storage::os_fs::OsFs;
 
 fn correct_checksums(file: &mut [u8]) {
     for page in [0, 1024, 2048, 4096] {

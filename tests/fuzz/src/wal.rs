@@ -8,11 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use prost::Message as _;
+use quorate_logic::consensus::{Entry, EntryKind};
 use quorate_proto::walpb;
-use quorate_server::logic::consensus::{Entry, EntryKind};
-use quorate_server::storage::fs::SharedFs;
-use quorate_server::storage::os_fs::OsFs;
-use quorate_server::storage::wal::{Wal, WalOptions};
+use quorate_storage::fs::SharedFs;
+use quorate_storage::os_fs::OsFs;
+use quorate_storage::wal::{Wal, WalOptions};
 
 const OPTIONS: WalOptions = WalOptions { segment_bytes: 1024, segments_max: 0 };
 const CHECKSUM: u8 = 4;

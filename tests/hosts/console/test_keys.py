@@ -10,7 +10,7 @@ from harness.members import encode, prefix_range
 from playwright.sync_api import expect
 from store import HOSTILE, eventually
 
-SAMPLES = Path(__file__).parents[3] / "server/src/tools/manifest/samples"
+SAMPLES = Path(__file__).parents[3] / "server/src/yaml/samples"
 
 
 def row(page, name):

@@ -21,7 +21,7 @@ ALL_APIS = [
 ]
 # The API server stores these in a version that it does not serve, or has no route for them.
 UNSERVED = {"CustomResourceDefinition", "APIService", "RangeAllocation"}
-# The files in `server/src/tools/manifest/samples`.
+# The files in `server/src/yaml/samples`.
 SAMPLES = {
     "deployment": "/registry/deployments/shop/web",
     "secret": "/registry/secrets/shop/database",

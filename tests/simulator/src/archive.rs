@@ -1,6 +1,6 @@
 //! The scenario of a continuous backup. It needs the server's private types, so `backup::simulation` there has the world.
 
-use quorate_server::tools::backup::simulation;
+use quorate_backup::simulation;
 
 use super::invariants::Violation;
 use super::runner::{Doubts, Options, Record, Scenario, SeedReport};

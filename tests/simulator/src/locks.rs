@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::task::{Context, Waker};
 
 use prost::Message as _;
+use quorate_member::api::InProcess;
 use quorate_proto::etcdserverpb::kv_server::Kv as _;
 use quorate_proto::etcdserverpb::lease_server::Lease as _;
 use quorate_proto::etcdserverpb::{
@@ -22,7 +23,6 @@ use quorate_proto::v3electionpb::CampaignRequest;
 use quorate_proto::v3electionpb::election_server::Election as _;
 use quorate_proto::v3lockpb::lock_server::Lock as _;
 use quorate_proto::v3lockpb::{LockRequest, UnlockRequest};
-use quorate_server::member::api::InProcess;
 use tonic::{Code, Request, Status};
 
 use crate::abandoned::ImpatientWriters;

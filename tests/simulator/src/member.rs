@@ -19,27 +19,27 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_proto::mvccpb::KeyValue;
-use quorate_server::config::LimitConfig;
-use quorate_server::logic::consensus::{self, ConfState};
-use quorate_server::logic::lease::Lease;
-use quorate_server::logic::mvcc::{Bounds, Limits, Revision, Row, ScanBounds};
-use quorate_server::logic::replica::{self, LeaseConfig, MembershipConfig, Published};
-use quorate_server::logic::state_machine::{FlushBatch, Member as Listed};
-use quorate_server::member::api;
-use quorate_server::member::runtime::handle::Handle;
-use quorate_server::member::runtime::{
+use quorate_logic::consensus::{self, ConfState};
+use quorate_logic::lease::Lease;
+use quorate_logic::mvcc::{Bounds, Limits, Revision, Row, ScanBounds};
+use quorate_logic::replica::{self, LeaseConfig, MembershipConfig, Published};
+use quorate_logic::state_machine::{FlushBatch, Member as Listed};
+use quorate_member::api;
+use quorate_member::config::LimitConfig;
+use quorate_member::runtime::handle::Handle;
+use quorate_member::runtime::{
     Assembled, BackgroundWork, Connections, Options, Owner, ReadJob, RunError, SegmentJob, Work,
     Worker, assemble,
 };
-use quorate_server::storage::data_dir::{DataDir, MadeWith};
-use quorate_server::storage::flusher::{Activity as Flushing, Step};
-use quorate_server::storage::recovery::{
+use quorate_member::telemetry::Metrics;
+use quorate_proto::mvccpb::KeyValue;
+use quorate_storage::data_dir::{DataDir, MadeWith};
+use quorate_storage::flusher::{Activity as Flushing, Step};
+use quorate_storage::recovery::{
     Progress, RecoverError, Recovered, Report, Setup, Survival, recover,
 };
-use quorate_server::storage::state::Compression;
-use quorate_server::storage::wal::{WalError, WalOptions};
-use quorate_server::telemetry::Metrics;
+use quorate_storage::state::Compression;
+use quorate_storage::wal::{WalError, WalOptions};
 
 use self::plan::MemberPlan;
 use super::clients::{Api, RootToken, Services};

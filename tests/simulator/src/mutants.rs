@@ -7,7 +7,7 @@
 //! Seeds: 20, members: 3                           an invariant must break within so many seeds; 1 member if not said
 //! The owner thread reports writes ...             what the mistake is
 //!
-//! diff --git a/server/src/member/runtime/owner.rs ...
+//! diff --git a/server/member/src/runtime/owner.rs ...
 //! ```
 //!
 //! [`run`] copies the project to a scratch folder, applies all patches there, adds the function `mutant`, and
@@ -28,9 +28,11 @@ use crate::runner::THREADS;
 
 const PROJECT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const PATCHES: &str = "tests/mutants";
+/// The crates in the directory `server` that the simulator runs.
+const CRATES: [&str; 4] = ["backup", "logic", "member", "storage"];
 /// The environment variable that selects a mistake.
 const VARIABLE: &str = "QUORATE_MUTANT";
-/// The function that is added to `server/src/lib.rs` in the scratch folder.
+/// The function that is added to each of the [`CRATES`] in the scratch folder.
 const FUNCTION: &str = r#"
 pub(crate) fn mutant(name: &str) -> bool {
     static SELECTED: std::sync::LazyLock<Option<String>> =
@@ -162,8 +164,10 @@ fn build(scratch: &Path) -> anyhow::Result<PathBuf> {
     }
     copy_project(&project)?;
     apply(&project, false)?;
-    let library = project.join("server/src/lib.rs");
-    fs::write(&library, fs::read_to_string(&library)? + FUNCTION)?;
+    for name in CRATES {
+        let library = project.join(format!("server/{name}/src/lib.rs"));
+        fs::write(&library, fs::read_to_string(&library)? + FUNCTION)?;
+    }
     println!("building the simulator with all mistakes in {}", scratch.display());
     let status = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .current_dir(&project)

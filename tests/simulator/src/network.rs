@@ -14,10 +14,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_server::logic::consensus::{Message, MessageKind};
-use quorate_server::logic::state_machine::Lineage;
-use quorate_server::logic::state_machine::Member;
-use quorate_server::member::runtime::handle::{
+use quorate_logic::consensus::{Message, MessageKind};
+use quorate_logic::state_machine::{Lineage, Member};
+use quorate_member::runtime::handle::{
     Answer, Asked, Capture, Handle, PeerNetwork, Question, RequestError,
 };
 use tokio::sync::oneshot;

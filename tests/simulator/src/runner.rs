@@ -13,7 +13,7 @@ use std::sync::mpsc;
 use std::thread;
 
 use parking_lot::Mutex;
-use quorate_server::storage::state::panics;
+use quorate_storage::state::panics;
 use serde::{Deserialize, Serialize};
 
 use super::coverage::{Coverage, Possible};

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use prost::Message as _;
+use quorate_logic::mvcc::read::ReadError;
+use quorate_logic::mvcc::{KeyRange, RowsError};
+use quorate_logic::watch::{Filter, Head, Interest, Pulled, Responses, StreamId};
+use quorate_member::runtime::handle::Handle;
 use quorate_proto::etcdserverpb as pb;
-use quorate_server::logic::mvcc::read::ReadError;
-use quorate_server::logic::mvcc::{KeyRange, RowsError};
-use quorate_server::logic::watch::{Filter, Head, Interest, Pulled, Responses, StreamId};
-use quorate_server::member::runtime::handle::Handle;
-use quorate_server::storage::flusher::Step;
-use quorate_server::storage::fs::OpenMode;
-use quorate_server::storage::state::{SentForms, StateSource};
+use quorate_storage::flusher::Step;
+use quorate_storage::fs::OpenMode;
+use quorate_storage::state::{SentForms, StateSource};
 
 use super::clients::{Call, ReadPath, Success};
 use super::fs::{Damage, PAGE_BYTES, SimFs};
@@ -233,9 +233,8 @@ fn fill(disk: &SimFs, moment: Moment, compresses: bool, puts: i64) -> Result<(),
     }
     let mut member = process.member;
     if moment == Moment::Stopped {
-        let failed = |error: quorate_server::member::runtime::RunError| {
-            Ended::Unexplained(error.to_string())
-        };
+        let failed =
+            |error: quorate_member::runtime::RunError| Ended::Unexplained(error.to_string());
         member.begin_stop().map_err(failed)?;
         while !member.stop_step().map_err(failed)? {}
         return member.close().map_err(failed);

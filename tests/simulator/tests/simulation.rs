@@ -1,7 +1,7 @@
 //! A short run of the simulator. The commands `simulate` and `crashpoints` do the same for many seeds.
 
+use quorate_backup::simulation::run_script;
 use quorate_seeds::{batch, is_long};
-use quorate_server::tools::backup::simulation::run_script;
 use quorate_simulator::coverage::Rare;
 use quorate_simulator::runner::{CatchUps, Options, Scenario, run_all};
 use quorate_simulator::{

@@ -42,7 +42,7 @@ fn files(pathspec: &str) -> Vec<String> {
 
 #[test]
 fn configuration_matches_the_flag_table() {
-    let generated = reference::flags(&read("server/src/config/flags.txt"));
+    let generated = reference::flags(&read("server/member/src/config/flags.txt"));
     assert_generated("docs/configuration.md", 1, &generated);
 }
 

@@ -7,11 +7,11 @@ use anyhow::{Context as _, ensure};
 use prost::Message as _;
 use quorate_harness::blocking::{COMMAND_DEADLINE, Client};
 use quorate_harness::process::{Ended, Ports, Program, Server, run_to_end};
+use quorate_logic::consensus::{ConfState, Entry, EntryKind, HardState};
 use quorate_proto::{etcdserverpb, raftpb, walpb};
-use quorate_server::logic::consensus::{ConfState, Entry, EntryKind, HardState};
-use quorate_server::storage::fs::SharedFs;
-use quorate_server::storage::os_fs::OsFs;
-use quorate_server::storage::wal::{Metadata, Wal, WalOptions};
+use quorate_storage::fs::SharedFs;
+use quorate_storage::os_fs::OsFs;
+use quorate_storage::wal::{Metadata, Wal, WalOptions};
 
 use super::{Outcome, etcd, quorate};
 

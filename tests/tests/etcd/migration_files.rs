@@ -13,7 +13,9 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::process::Server;
 use quorate_harness::process::disk::Disk;
-use quorate_server::storage::{data_dir::DataDir, fs::SharedFs, os_fs::OsFs};
+use quorate_storage::data_dir::DataDir;
+use quorate_storage::fs::SharedFs;
+use quorate_storage::os_fs::OsFs;
 
 use super::migration::{migrate, migrate_command, replace, unflushed_etcd};
 use super::{Outcome, etcd};

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 use crate::assert_none;
+use crate::source::CRATES;
 
 /// Returns a line for each package that cargo compiles with these options, with its version and its features.
 fn compiled(options: &[&str]) -> BTreeSet<String> {
@@ -20,8 +21,10 @@ fn compiled(options: &[&str]) -> BTreeSet<String> {
     text.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
 
-fn is_server(line: &str) -> bool {
-    line.starts_with("quorate-server ")
+/// Returns whether a line names one of the crates in the directory `server`.
+fn is_of_server(line: &str) -> bool {
+    let name = line.split(' ').next().and_then(|package| package.strip_prefix("quorate-"));
+    name.is_some_and(|name| name == "server" || CRATES.contains(&name))
 }
 
 #[test]
@@ -43,7 +46,7 @@ fn demo_and_tests_share_their_dependencies() {
 fn harness_and_tidy_need_no_server() {
     let crates = compiled(&["--package=quorate-harness", "--package=quorate-tidy"]);
     assert!(
-        !crates.iter().any(|line| is_server(line)),
+        !crates.iter().any(|line| is_of_server(line)),
         "each edit of the server would rebuild them"
     );
 }
@@ -52,6 +55,13 @@ fn harness_and_tidy_need_no_server() {
 fn release_has_no_simulation_code() {
     let release =
         compiled(&["--package=quorate-server", "--package=quorate-operator", "--edges=no-dev"]);
-    let server = release.iter().find(|line| is_server(line)).expect("the server is listed");
-    assert!(server.ends_with(" [default,object-storage]"), "{server}");
+    let crates: Vec<&String> = release.iter().filter(|line| is_of_server(line)).collect();
+    assert_eq!(crates.len(), CRATES.len() + 1, "{crates:?}");
+    for line in crates {
+        let (_, features) = line.rsplit_once(' ').expect("the features follow the package");
+        assert!(
+            ["[]", "[object-storage]", "[default,object-storage]"].contains(&features),
+            "{line}"
+        );
+    }
 }

@@ -13,116 +13,63 @@ use std::collections::BTreeSet;
 
 use source::{File, Tree, declared, has_word, tracked};
 
-/// The folders of `server/src` with the other folders that each may import. Imports point down, so they form no cycle.
-/// The folders of a layer stand together, so the layers form no cycle either.
+/// The folders of the server's crates, with the folders and crates that each may import. Cargo enforces the order of the
+/// crates, and this table the order within them. Imports point down, so they form no cycle. Any folder may import `base`.
 const IMPORTS: &[(&str, &[&str])] = &[
-    // The binary is a crate of its own, and sees only the public names of the library.
-    ("main", &[]),
-    ("lib", &["platform"]),
+    ("server::main", &["member::config", "member::telemetry", "storage"]),
     (
-        "cli",
+        "server::cli",
         &[
-            "server",
-            "tools::backup",
-            "tools::client",
+            "server::lifecycle",
+            "server::rehearsal",
+            "server::console",
+            "server::undo",
+            "server::client",
+            "server::yaml",
             "member::runtime",
             "member::net",
-            "config",
-            "telemetry",
-            "storage",
-            "logic::usage",
-            "logic::mvcc",
             "member::load",
-            "tools::console",
-            "tools::manifest",
-            "tools::undo",
-            "text",
-            "tools::rehearsal",
-            "platform",
+            "member::config",
+            "member::telemetry",
+            "backup",
+            "storage",
+            "logic",
         ],
     ),
     (
-        "server",
+        "server::lifecycle",
         &[
             "member::http",
             "member::grpc",
             "member::api",
             "member::peer",
-            "tools::backup",
             "member::runtime",
             "member::net",
-            "config",
-            "telemetry",
-            "storage",
-            "logic::replica",
-            "logic::state_machine",
-            "logic::consensus",
-            "logic::watch",
-            "logic::auth",
-            "logic::mvcc",
             "member::quota",
-            "platform",
-            "text",
+            "member::config",
+            "member::telemetry",
+            "backup",
+            "storage",
+            "logic",
         ],
     ),
-    ("tools", &[]),
     // A rehearsal converts a snapshot, and applies etcd's entries to the result.
-    (
-        "tools::rehearsal",
-        &[
-            "tools::backup",
-            "tools::client",
-            "member::runtime",
-            "storage",
-            "logic::state_machine",
-            "logic::consensus",
-            "logic::auth",
-            "logic::mvcc",
-            "text",
-        ],
-    ),
-    (
-        "tools::console",
-        &[
-            "tools::client",
-            "logic::usage",
-            "logic::mvcc",
-            "member::load",
-            "tools::manifest",
-            "text",
-        ],
-    ),
-    ("tools::undo", &["tools::backup", "tools::client", "storage", "logic::mvcc", "text"]),
-    ("tools::client", &["telemetry", "logic::usage", "logic::mvcc", "member::load", "text"]),
-    // A backup becomes the files of a member.
-    (
-        "tools::backup",
-        &[
-            "member::runtime",
-            "config",
-            "telemetry",
-            "storage",
-            "logic::state_machine",
-            "logic::consensus",
-            "logic::auth",
-            "logic::mvcc",
-            "text",
-            "platform",
-        ],
-    ),
-    ("tools::manifest", &["text"]),
-    ("member", &[]),
-    // `/health` names alarms.
+    ("server::rehearsal", &["server::client", "backup", "storage", "logic"]),
+    ("server::console", &["server::client", "server::yaml", "member::load", "logic"]),
+    ("server::undo", &["server::client", "backup", "storage", "logic"]),
+    ("server::client", &["member::load", "member::telemetry", "logic"]),
+    ("server::yaml", &[]),
+    // `/health` names alarms, and shows the progress of the recovery.
     (
         "member::http",
         &[
             "member::grpc",
             "member::runtime",
             "member::net",
-            "config",
-            "telemetry",
-            "logic::state_machine",
-            "logic::mvcc",
+            "member::config",
+            "member::telemetry",
+            "storage",
+            "logic",
         ],
     ),
     (
@@ -131,10 +78,10 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "member::api",
             "member::runtime",
             "member::net",
-            "config",
-            "telemetry",
-            "logic::watch",
             "member::load",
+            "member::config",
+            "member::telemetry",
+            "logic",
         ],
     ),
     // `Maintenance.Snapshot` builds a file of etcd while it sends the file.
@@ -143,19 +90,13 @@ const IMPORTS: &[(&str, &[&str])] = &[
         &[
             "member::runtime",
             "member::net",
-            "config",
-            "telemetry",
-            "storage",
-            "logic::state_machine",
-            "logic::lease",
-            "logic::watch",
-            "logic::auth",
-            "logic::usage",
-            "logic::mvcc",
+            "member::quota",
             "member::fair",
             "member::load",
-            "member::quota",
-            "text",
+            "member::config",
+            "member::telemetry",
+            "storage",
+            "logic",
         ],
     ),
     // A state snapshot goes from the state store of one member to that of another.
@@ -164,42 +105,22 @@ const IMPORTS: &[(&str, &[&str])] = &[
         &[
             "member::runtime",
             "member::net",
-            "config",
-            "telemetry",
+            "member::config",
+            "member::telemetry",
             "storage",
-            "logic::replica",
-            "logic::state_machine",
-            "logic::consensus",
-            "logic::mvcc",
-            "platform",
+            "logic",
         ],
     ),
     (
         "member::runtime",
-        &[
-            "config",
-            "telemetry",
-            "storage",
-            "logic::replica",
-            "logic::state_machine",
-            "logic::consensus",
-            "logic::lease",
-            "logic::watch",
-            "logic::auth",
-            "logic::mvcc",
-            "member::fair",
-            "platform",
-        ],
+        &["member::fair", "member::config", "member::telemetry", "storage", "logic"],
     ),
-    ("member::net", &["config", "telemetry", "member::fair", "platform"]),
-    ("member::quota", &["config", "logic::mvcc", "member::fair"]),
+    ("member::net", &["member::fair", "member::config", "member::telemetry"]),
+    ("member::quota", &["member::fair", "member::config", "logic"]),
     ("member::fair", &[]),
     ("member::load", &[]),
-    (
-        "storage",
-        &["logic::state_machine", "logic::consensus", "logic::auth", "logic::mvcc", "platform"],
-    ),
-    ("logic", &[]),
+    ("member::config", &["member::telemetry"]),
+    ("member::telemetry", &[]),
     (
         "logic::replica",
         &["logic::state_machine", "logic::consensus", "logic::lease", "logic::auth", "logic::mvcc"],
@@ -212,13 +133,9 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("logic::watch", &["logic::mvcc"]),
     ("logic::usage", &["logic::mvcc"]),
     ("logic::mvcc", &[]),
-    ("config", &["telemetry", "platform", "text"]),
-    ("telemetry", &["platform"]),
-    ("platform", &[]),
-    ("text", &[]),
 ];
 
-/// The layer without I/O, clock, randomness and environment. The same input gives the same bytes on every member, and
+/// The crate without I/O, clock, randomness and environment. The same input gives the same bytes on every member, and
 /// the simulator can replay a whole member from a seed.
 const PURE: &str = "logic";
 /// Names that no pure folder contains. The order of a `HashMap` is random.
@@ -241,7 +158,7 @@ const IMPURE: &[&str] = &[
 
 /// The backup commands, which the simulator runs as a Job does. They get flags, variables, output, time, randomness and
 /// the member's disk from their caller.
-const COMMANDS: &str = "server/src/tools/backup/commands/";
+const COMMANDS: &str = "server/backup/src/commands/";
 /// Names that [`COMMANDS`] does not contain.
 const OF_THE_PROCESS: &[&str] = &[
     "clap",
@@ -267,31 +184,30 @@ const OF_THE_PROCESS: &[&str] = &[
 /// Crates that only some folders may name, so that each can be replaced in one place.
 const CONFINED: &[(&str, &[&str])] = &[
     ("raft", &["logic::consensus"]),
-    ("redb", &["storage"]),
     // This type of tonic dials.
     ("Endpoint", &["member::net"]),
     // `consensus` reads changes of the configuration from entries. `config` shares its parsers with the plugin.
     // `backup` shares the variables and the reports of Jobs with the operator.
-    // `text` and `manifest` share the rule for printable characters with the quoting for a shell.
+    // `text` and `yaml` share the rule for printable characters with the quoting for a shell.
     (
         "quorate_proto",
         &[
-            "cli",
-            "tools::console",
-            "tools::undo",
-            "tools::backup",
-            "tools::client",
+            "server::cli",
+            "server::console",
+            "server::undo",
+            "server::client",
+            "server::yaml",
             "member::grpc",
             "member::api",
             "member::peer",
+            "member::config",
+            "backup",
             "storage",
             "logic::state_machine",
             "logic::auth",
             "logic::consensus",
             "logic::usage",
-            "config",
-            "text",
-            "tools::manifest",
+            "base::text",
         ],
     ),
 ];
@@ -350,18 +266,14 @@ fn imports_form_no_cycle() {
     let mut found = Vec::new();
     for (at, (folder, allowed)) in IMPORTS.iter().enumerate() {
         let is_below = |name: &str| IMPORTS[at + 1..].iter().any(|(below, _)| *below == name);
-        let upward = allowed.iter().filter(|name| !is_below(name));
+        let of_own_crate = allowed.iter().filter(|name| crate_of(name) == crate_of(folder));
+        let upward = of_own_crate.filter(|name| !is_below(name));
         found.extend(upward.map(|name| format!("`{name}` is not below `{folder}` in `IMPORTS`")));
     }
-    let mut layers: Vec<&str> = IMPORTS.iter().map(|(folder, _)| layer_of(folder)).collect();
-    layers.dedup();
-    let mut seen = BTreeSet::new();
-    let scattered = layers.into_iter().filter(|layer| !seen.insert(*layer));
-    found.extend(scattered.map(|layer| format!("another layer divides `{layer}` in `IMPORTS`")));
     assert_none(&found, "move the shared code to a folder below both");
 }
 
-fn layer_of(folder: &str) -> &str {
+fn crate_of(folder: &str) -> &str {
     folder.split("::").next().unwrap_or(folder)
 }
 
@@ -377,6 +289,7 @@ fn unmatched(tree: &Tree) -> Vec<String> {
     names.extend(CONFINED.iter().flat_map(|(_, folders)| *folders));
     for (folder, _) in tree.server() {
         names.remove(folder);
+        names.remove(crate_of(folder));
     }
     let exists = |path: &str| tree.rust().any(|file| file.path.starts_with(path));
     names.extend(UNLIMITED.iter().chain(&[COMMANDS]).filter(|path| !exists(path)));
@@ -385,7 +298,8 @@ fn unmatched(tree: &Tree) -> Vec<String> {
 
 fn imports(tree: &Tree) -> Vec<String> {
     let mut found = Vec::new();
-    for (folder, file) in tree.server() {
+    let has_rules = |folder: &str| folder.contains("::") && crate_of(folder) != "base";
+    for (folder, file) in tree.server().filter(|(folder, _)| has_rules(folder)) {
         let Some((_, allowed)) = IMPORTS.iter().find(|(name, _)| *name == folder) else {
             found.push(format!("{}: `{folder}` is not in `IMPORTS`", file.path));
             continue;
@@ -393,7 +307,9 @@ fn imports(tree: &Tree) -> Vec<String> {
         for (number, line) in file.shipped() {
             // Former names of folders and `crate::{a, b}` are findings too, because they would hide an import.
             for named in file.folders_named_in(line) {
-                if named != folder && !allowed.contains(&named.as_str()) {
+                let is_listed = |name: &str| allowed.contains(&name);
+                let is_allowed = is_listed(&named) || is_listed(crate_of(&named));
+                if named != folder && crate_of(&named) != "base" && !is_allowed {
                     found.push(format!("{}:{number}: `{folder}` imports `{named}`", file.path));
                 }
             }
@@ -409,7 +325,7 @@ fn pure_folders_do_no_io() {
 }
 
 fn impure(tree: &Tree) -> Vec<String> {
-    let pure = tree.server().filter(|(folder, _)| layer_of(folder) == PURE);
+    let pure = tree.server().filter(|(folder, _)| crate_of(folder) == PURE);
     pure.flat_map(|(_, file)| file.lines_with(IMPURE)).collect()
 }
 
@@ -513,19 +429,20 @@ fn too_large(tree: &Tree) -> Vec<String> {
 /// A flag that is accepted and ignored misleads its user.
 #[test]
 fn every_setting_is_read() {
-    const CONFIG: &str = "server/src/config/mod.rs";
+    const CONFIG: &str = "server/member/src/config/mod.rs";
     let tree = Tree::of_the_project();
     let config = tree.rust().find(|file| file.path == CONFIG).expect("the settings are there");
     let readers: String = tree
         .server()
-        .filter(|(folder, _)| *folder != "config")
+        .filter(|(folder, _)| *folder != "member::config")
         .flat_map(|(_, file)| file.shipped())
         .map(|(_, line)| line)
         .collect();
     let unread: Vec<String> = config
         .shipped()
         .filter_map(|(number, line)| {
-            Some((number, line.strip_prefix("    pub ")?.split_once(": ")?.0))
+            let field = line.strip_prefix("    pub ").or(line.strip_prefix("    pub(crate) "))?;
+            Some((number, field.split_once(": ")?.0))
         })
         .filter(|(_, name)| !name.contains(' ') && !has_word(&readers, &format!(".{name}")))
         .map(|(number, name)| format!("{CONFIG}:{number}: `{name}` is never read"))
@@ -570,40 +487,40 @@ mod rules {
     use super::*;
 
     fn server(path: &str, text: &str) -> Tree {
-        Tree { files: vec![File::new(format!("server/src/{path}"), text.to_owned())] }
+        Tree { files: vec![File::new(format!("server/{path}"), text.to_owned())] }
     }
 
     #[test]
-    fn imports_are_found_behind_crate_and_super() {
+    fn imports_are_found_behind_crate_super_and_other_crates() {
         let text = "//! A file.\n\
-                    use crate::member::api::Kv;\n\
-                    use super::super::super::member::runtime;\n\
+                    use crate::api::Kv;\n\
+                    use super::super::runtime;\n\
                     use super::storage;\n\
-                    fn f() { crate::status_pages::ok(\"crate::api::x\") } // crate::storage::y\n\
+                    fn f() { quorate_logic::mvcc::ok(\"crate::api::x\") } // crate::peer::y\n\
+                    use quorate_base::text;\n\
                     #[cfg(test)]\n\
                     mod tests {\n    use crate::api::Fake;\n}\n";
-        let found = imports(&server("logic/mvcc/read.rs", text));
+        let found = imports(&server("member/src/net/a.rs", text));
         let expected = [
-            "server/src/logic/mvcc/read.rs:2: `logic::mvcc` imports `member::api`",
-            "server/src/logic/mvcc/read.rs:3: `logic::mvcc` imports `member::runtime`",
-            "server/src/logic/mvcc/read.rs:5: `logic::mvcc` imports `status_pages`",
+            "server/member/src/net/a.rs:2: `member::net` imports `member::api`",
+            "server/member/src/net/a.rs:3: `member::net` imports `member::runtime`",
+            "server/member/src/net/a.rs:5: `member::net` imports `logic::mvcc`",
         ];
         assert_eq!(found, expected);
-        assert_eq!(imports(&server("misc/a.rs", "//! A file.\n")).len(), 1);
-        let text = "pub use crate::cli::B;\nuse crate::{api, cli};\n";
-        assert_eq!(imports(&server("config/mod.rs", text)).len(), 2);
+        assert_eq!(imports(&server("src/misc/a.rs", "//! A file.\n")).len(), 1);
+        let text = "pub use crate::cli::B;\nuse quorate_member::{api, load};\n";
+        assert_eq!(imports(&server("src/client/mod.rs", text)).len(), 2);
     }
 
     #[test]
-    fn layers_hide_no_import() {
-        let count = |line| imports(&server("logic/lease/a.rs", line)).len();
-        for line in ["use crate::logic::mvcc::A;", "use super::super::mvcc::A;"] {
+    fn relative_paths_hide_no_import() {
+        let count = |line| imports(&server("logic/src/lease/a.rs", line)).len();
+        for line in ["use crate::mvcc::A;", "use super::super::mvcc::A;"] {
             assert_eq!(count(line), 0, "{line}");
         }
         for line in [
-            "use crate::mvcc::A;",
-            "use crate::logic;",
-            "use crate::logic::{mvcc, watch};",
+            "use crate::logic::mvcc::A;",
+            "use crate::{mvcc, watch};",
             "use super::super::watch::A;",
             "use self::super::super::watch::A;",
         ] {
@@ -614,17 +531,20 @@ mod rules {
     #[test]
     fn rule_of_a_moved_folder_is_found() {
         let finding = "`logic::mvcc` matches no file".to_owned();
-        assert!(unmatched(&server("mvcc/a.rs", "")).contains(&finding));
-        assert!(!unmatched(&server("logic/mvcc/a.rs", "")).contains(&finding));
+        assert!(unmatched(&server("src/mvcc/a.rs", "")).contains(&finding));
+        assert!(!unmatched(&server("logic/src/mvcc/a.rs", "")).contains(&finding));
     }
 
     #[test]
     fn impure_names_are_whole_words() {
         let text = "use std::time::Duration;\nlet rand_id = operand;\nuse std::time::Instant;\n";
-        let found = impure(&server("logic/mvcc/a.rs", text));
-        assert_eq!(found, ["server/src/logic/mvcc/a.rs:3: use std::time::Instant;"]);
-        assert_eq!(impure(&server("storage/a.rs", text)).len(), 0);
-        assert_eq!(escaped(&server("logic/mvcc/a.rs", "redb::a();\nnot_redb::b();\n")).len(), 1);
+        let found = impure(&server("logic/src/mvcc/a.rs", text));
+        assert_eq!(found, ["server/logic/src/mvcc/a.rs:3: use std::time::Instant;"]);
+        assert_eq!(impure(&server("storage/src/a.rs", text)).len(), 0);
+        assert_eq!(
+            escaped(&server("logic/src/mvcc/a.rs", "raft::a();\nnot_raft::b();\n")).len(),
+            1
+        );
     }
 
     #[test]
@@ -632,17 +552,17 @@ mod rules {
         let count = |path, line| bound_to_the_process(&server(path, line)).len();
         for line in ["use clap::Arg;", "std::env::var_os(A);", "use std::{env, io};", "println!();"]
         {
-            assert_eq!(count("tools/backup/commands/retry/a.rs", line), 1, "{line}");
-            assert_eq!(count("cli/snapshot/a.rs", line), 0, "{line}");
+            assert_eq!(count("backup/src/commands/retry/a.rs", line), 1, "{line}");
+            assert_eq!(count("src/cli/snapshot/a.rs", line), 0, "{line}");
         }
-        assert_eq!(count("tools/backup/commands/a.rs", "host.say(envelope);"), 0);
+        assert_eq!(count("backup/src/commands/a.rs", "host.say(envelope);"), 0);
     }
 
     #[test]
     fn sleep_is_allowed_in_a_loop_only() {
         let text = "#[cfg(test)]\nmod tests {\n    fn poll() {\n        loop {\n            sleep(d);\n\
                     \x20       }\n        sleep(d);\n    }\n    #[ignore = \"slow\"]\n    fn f() {}\n}\n";
-        let found = idle_tests(&server("a.rs", text));
+        let found = idle_tests(&server("src/a.rs", text));
         assert_eq!(found, ["server/src/a.rs:7: sleep(d);", "server/src/a.rs:9: #[ignore = \"\"]"]);
     }
 
@@ -650,14 +570,14 @@ mod rules {
     fn sizes_count_code_only() {
         let function =
             |lines| format!("fn f() {{\n{}}}\n", "    x();\n    // no\n\n".repeat(lines));
-        assert_eq!(too_large(&server("a.rs", &function(FUNCTION_LINES_MAX - 2))).len(), 0);
-        assert_eq!(too_large(&server("a.rs", &function(FUNCTION_LINES_MAX - 1))).len(), 1);
+        assert_eq!(too_large(&server("src/a.rs", &function(FUNCTION_LINES_MAX - 2))).len(), 0);
+        assert_eq!(too_large(&server("src/a.rs", &function(FUNCTION_LINES_MAX - 1))).len(), 1);
         let fields = |count| format!("struct A<T> {{\n{}}}\n", "    a: B<C, D>,\n".repeat(count));
-        assert_eq!(too_large(&server("a.rs", &fields(FIELDS_MAX))).len(), 0);
-        assert_eq!(too_large(&server("a.rs", &fields(FIELDS_MAX + 1))).len(), 1);
+        assert_eq!(too_large(&server("src/a.rs", &fields(FIELDS_MAX))).len(), 0);
+        assert_eq!(too_large(&server("src/a.rs", &fields(FIELDS_MAX + 1))).len(), 1);
         let parameters =
             "    fn f(&self, a: A<B, C>, b: fn(A, A) -> B, c: (A, B), d: D, e: E) {}\n";
-        assert_eq!(too_large(&server("a.rs", parameters)).len(), 0);
-        assert_eq!(too_large(&server("a.rs", &parameters.replace("&self", "z: Z"))).len(), 1);
+        assert_eq!(too_large(&server("src/a.rs", parameters)).len(), 0);
+        assert_eq!(too_large(&server("src/a.rs", &parameters.replace("&self", "z: Z"))).len(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! Checks that the calls that only Linux has stay in `server/src/platform`, so that the server builds for macOS.
+//! Checks that the calls that only Linux has stay in `server/base/src/platform`, so that the server builds for macOS.
 //!
 //! `.ci/full macos` finds every such call, but takes minutes. These rules find the common ones at once. They also find
 //! paths in `/proc`, which no compiler notices.
@@ -7,7 +7,7 @@ use crate::assert_none;
 use crate::source::{File, Tree};
 
 /// `main` chooses the allocator.
-const EXEMPT_FOLDERS: &[&str] = &["platform", "main"];
+const EXEMPT_FOLDERS: &[&str] = &["base::platform", "server::main"];
 const LINUX_NAMES: &[&str] = &[
     "target_os",
     "os::linux",
@@ -25,7 +25,7 @@ const LINUX_NAMES: &[&str] = &[
     "sysinfo",
 ];
 /// The files that name `/proc` or `/sys` without the help of `platform`. Only a migration runs this one, and needs Linux.
-const KERNEL_FILE_READERS: &[&str] = &["server/src/storage/etcd/mod.rs"];
+const KERNEL_FILE_READERS: &[&str] = &["server/storage/src/etcd/mod.rs"];
 
 #[test]
 fn linux_calls_stay_in_platform() {
@@ -52,11 +52,11 @@ fn escaped(tree: &Tree) -> Vec<String> {
 #[test]
 fn calls_and_paths_of_linux_are_found() {
     let count = |path: &str, text: &str| {
-        let file = File::new(format!("server/src/{path}"), text.to_owned());
+        let file = File::new(format!("server/{path}"), text.to_owned());
         escaped(&Tree { files: vec![file] }).len()
     };
     let text = "fadvise(file);\n// fallocate\nread(\"/proc/meminfo\");\n";
-    assert_eq!(count("storage/a.rs", text), 2);
-    assert_eq!(count("platform/linux.rs", text), 0);
-    assert_eq!(count("storage/a.rs", "platform::read_kernel_file(\"/proc/meminfo\");\n"), 0);
+    assert_eq!(count("storage/src/a.rs", text), 2);
+    assert_eq!(count("base/src/platform/linux.rs", text), 0);
+    assert_eq!(count("storage/src/a.rs", "platform::read_kernel_file(\"/proc/meminfo\");\n"), 0);
 }

@@ -7,8 +7,10 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
 
-/// The layers of the server in which each folder has rules of its own.
-const GROUPS: [&str; 3] = ["tools", "member", "logic"];
+/// The crates in the directory `server`, besides the one in `server/src`. Their packages are called `quorate-NAME`.
+pub(super) const CRATES: [&str; 5] = ["member", "backup", "storage", "logic", "base"];
+/// The crates whose folders have no rules of their own.
+const UNDIVIDED: [&str; 2] = ["backup", "storage"];
 
 pub(super) struct Tree {
     pub(super) files: Vec<File>,
@@ -111,18 +113,21 @@ impl File {
         self.shipped().filter(has_any).map(finding).collect()
     }
 
-    /// Returns the folders of the server that a line names behind `crate::` or `super::`.
+    /// Returns the folders of the server that a line names behind `crate::`, `super::` or the name of a crate.
     pub(super) fn folders_named_in(&self, line: &str) -> Vec<String> {
         let mut folders = Vec::new();
         for path in line.split(|c: char| !is_of_name(c) && c != ':') {
             let path = path.trim_start_matches("self::");
-            if !path.starts_with("crate::") && !path.starts_with("super::") {
-                continue;
-            }
+            let Some((first, rest)) = path.split_once("::") else { continue };
             let mut module = server_module(&self.path).unwrap_or_default();
-            for part in path.split("::") {
+            match (first, first.strip_prefix("quorate_")) {
+                ("crate", _) => module.truncate(1),
+                ("super", _) => drop(module.pop()),
+                (_, Some(name)) if CRATES.contains(&name) => module = vec![name],
+                _ => continue,
+            }
+            for part in rest.split("::") {
                 match part {
-                    "crate" => module.clear(),
                     "super" => drop(module.pop()),
                     _ => module.push(part),
                 }
@@ -133,17 +138,19 @@ impl File {
     }
 }
 
-/// Returns the module path of a file of the server.
+/// Returns the module path of a file of the server, which begins with its crate: `server`, or one of [`CRATES`].
 fn server_module(path: &str) -> Option<Vec<&str>> {
-    let inside = path.strip_prefix("server/src/")?.strip_suffix(".rs")?;
-    Some(inside.split('/').filter(|part| *part != "mod").collect())
+    let (directory, inside) = path.strip_suffix(".rs")?.split_once("/src/")?;
+    let name = if directory == "server" { directory } else { directory.strip_prefix("server/")? };
+    let modules = inside.split('/').filter(|part| !matches!(*part, "mod" | "lib"));
+    Some([name].into_iter().chain(modules).collect())
 }
 
 /// Returns the name by which the rules know a module of the server, such as `storage` or `logic::mvcc`.
 fn folder_of(module: &[&str]) -> String {
     match module {
-        [layer, folder, ..] if GROUPS.contains(layer) => format!("{layer}::{folder}"),
-        [folder, ..] => (*folder).to_owned(),
+        [name, folder, ..] if !UNDIVIDED.contains(name) => format!("{name}::{folder}"),
+        [name, ..] => (*name).to_owned(),
         [] => String::new(),
     }
 }

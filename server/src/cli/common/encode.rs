@@ -2,9 +2,9 @@
 
 use std::fmt::{self, Write as _};
 
-pub(crate) use crate::text::{duration, quote, unquote};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+pub(crate) use quorate_base::text::{duration, quote, unquote};
 use serde::{Serialize, Serializer};
 
 /// A JSON value whose objects keep the order of their fields.

@@ -27,9 +27,8 @@ use bytes::Bytes;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, Args, Command};
+use quorate_member::config;
 use quorate_proto::shell::shell_word;
-
-use crate::config;
 
 pub(crate) trait ArgForms {
     /// A flag with a default. As in Go, its value may begin with a dash.

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use quorate_member::config::boolean;
 use quorate_transport::ClientFiles;
 
 use super::flags::ArgForms as _;
 use super::password;
-use crate::config::boolean;
-use crate::tools::client::{Credentials, Login, token_header};
+use crate::client::{Credentials, Login, token_header};
 
 /// Names a directory with `ca.crt`, `tls.crt` and `tls.key`, the files of a Kubernetes TLS Secret.
 const DIRECTORY_VARIABLE: &str = "QUORATE_CLIENT_DIR";

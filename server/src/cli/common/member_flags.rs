@@ -9,11 +9,11 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use quorate_member::config::{self, Config, ConfigError};
 use quorate_proto::shell::shell_word;
 
 use super::flags::shell_flag;
 use super::start_checks;
-use crate::config::{self, Config, ConfigError};
 
 /// These flags may hold a password, which must not reach a log. A member that has data does not use them.
 const UNREPEATED: [&str; 2] = ["discovery-user", "discovery-password"];

@@ -4,11 +4,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::config::{Config, ConfigError};
-use crate::storage::data_dir::{DataDir, ETCD_BACKUP, ETCD_MIGRATION};
-use crate::storage::fs::SharedFs;
-use crate::storage::os_fs::OsFs;
-use crate::telemetry::Traces;
+use quorate_member::config::{Config, ConfigError};
+use quorate_member::telemetry::Traces;
+use quorate_storage::data_dir::{DataDir, ETCD_BACKUP, ETCD_MIGRATION};
+use quorate_storage::fs::SharedFs;
+use quorate_storage::os_fs::OsFs;
 
 /// The most entries of a data directory in which another data directory is looked for.
 const SEARCHED_ENTRIES_MAX: usize = 10_000;

@@ -1,9 +1,10 @@
 //! The summary of a snapshot in the formats of `etcdutl snapshot status`.
 
+use quorate_backup::location::Summary;
+use quorate_base::text::size;
+
 use super::encode::Json;
 use super::output::{Format, REPORT_FORMATS, Reply, Table, Text};
-use crate::text::size;
-use crate::tools::backup::location::Summary;
 
 pub(crate) struct Status {
     pub(crate) summary: Summary,

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use prost::Message as _;
+use quorate_member::config::KeyMistake;
 use quorate_proto::authpb::permission::Type;
 use quorate_proto::authpb::{Permission, UserAddOptions};
 use quorate_proto::etcdserverpb::{self as pb, ResponseHeader};
@@ -14,7 +15,6 @@ use crate::cli::common::failure::{Failure, warn};
 use crate::cli::common::flags::{ArgForms as _, CommandForms as _, Words};
 use crate::cli::common::output::{self, Format, Reply, Text, WITHOUT_FIELDS};
 use crate::cli::common::password;
-use crate::config::KeyMistake;
 
 const ROOT: &str = "root";
 const NO_ROOT_ROLE: &str = "etcdserver: root user does not have root role";

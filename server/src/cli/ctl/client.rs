@@ -6,8 +6,8 @@ use tonic::{Response, Status};
 use super::options::Options;
 use crate::cli::common::failure::Failure;
 use crate::cli::common::login;
-use crate::tools::client::{CallError, CallFault, DialOptions, FailoverClient, UNLIMITED};
-pub(super) use crate::tools::client::{Connection, RETRY_INTERVAL, is_lost};
+use crate::client::{CallError, CallFault, DialOptions, FailoverClient, UNLIMITED};
+pub(super) use crate::client::{Connection, RETRY_INTERVAL, is_lost};
 
 #[derive(Debug)]
 pub(super) struct Client {

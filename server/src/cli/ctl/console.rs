@@ -8,6 +8,7 @@ use std::process::{Command as Program, Stdio};
 use std::time::Duration;
 
 use clap::{Args, Command, FromArgMatches as _};
+use quorate_base::platform;
 use tempfile::NamedTempFile;
 
 use super::client::Client;
@@ -15,9 +16,8 @@ use super::options::{self, CommandLine, Options};
 use crate::cli::common::failure::{Failure, say, warn};
 use crate::cli::common::flags::{ArgForms as _, duration};
 use crate::cli::common::{output, password};
-use crate::platform;
-use crate::server::StopSignals;
-use crate::tools::console::Console;
+use crate::console::Console;
+use crate::lifecycle::StopSignals;
 
 pub(in crate::cli) const NAME: &str = "console";
 pub(super) const PROGRAM: &str = "quorate console";

@@ -10,6 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use quorate_backup::commands::error::SnapshotError;
+use quorate_backup::location::Location;
+use quorate_base::etcd_version::ETCD_VERSION;
+use quorate_member::config::Config;
 
 use super::options::commands_first;
 use crate::cli::common::failure::Failure;
@@ -19,10 +23,6 @@ use crate::cli::common::output::{self, Output};
 use crate::cli::common::status::Status;
 use crate::cli::snapshot::keys::{self, KeyFile};
 use crate::cli::snapshot::{self, RestoreFlags};
-use crate::config::Config;
-use crate::etcd_version::ETCD_VERSION;
-use crate::tools::backup::commands::error::SnapshotError;
-use crate::tools::backup::location::Location;
 
 pub(super) const NAME: &str = "etcdutl";
 

@@ -18,7 +18,7 @@ use crate::cli::common::encode::quote;
 use crate::cli::common::failure::{Failure, warn};
 use crate::cli::common::flags::{ArgForms as _, CommandForms as _, hex_id};
 use crate::cli::common::output::{self, Format, Output};
-pub(super) use crate::logic::mvcc::prefix_range;
+pub(super) use quorate_logic::mvcc::prefix_range;
 
 /// The end of a range that has no end.
 pub(super) const NO_END: Bytes = Bytes::from_static(b"\0");

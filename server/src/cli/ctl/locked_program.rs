@@ -11,11 +11,10 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
+use quorate_base::platform;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until};
-
-use crate::platform;
 
 /// The time between two searches for processes that should have ended.
 const POLL: Duration = Duration::from_millis(20);

@@ -8,11 +8,14 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use prost::Message as _;
+use quorate_backup::commands::error::SnapshotError;
+use quorate_base::text::size;
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, HashKvRequest, HashKvResponse,
     RangeRequest, ResponseHeader, StatusRequest, StatusResponse,
 };
+use quorate_storage::recovery::Progress;
 use tokio::task::JoinHandle;
 
 use super::client::{Client, Connection};
@@ -22,10 +25,7 @@ use crate::cli::common::failure::{Failure, say};
 use crate::cli::common::flags::{ArgForms as _, CommandForms as _, Words};
 use crate::cli::common::output::{self, Format, REPORT_FORMATS, Reply, Table, Text};
 use crate::cli::snapshot;
-use crate::storage::recovery::Progress;
-use crate::text::size;
-use crate::tools::backup::commands::error::SnapshotError;
-use crate::tools::client::AWAITS_QUORUM;
+use crate::client::AWAITS_QUORUM;
 
 /// The time for asking an unhealthy member why it waits. A starting member responds from memory.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);

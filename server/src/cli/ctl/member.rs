@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use prost::Message as _;
+use quorate_member::config::{host_of, is_same_address, is_tls, port_of};
 use quorate_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
@@ -17,7 +18,6 @@ use crate::cli::common::encode::Json;
 use crate::cli::common::failure::{Failure, warn};
 use crate::cli::common::flags::{ArgForms as _, CommandForms as _, Words, hex_id};
 use crate::cli::common::output::{self, Format, Reply, Table, Text, WITHOUT_FIELDS};
-use crate::config::{host_of, is_same_address, is_tls, port_of};
 
 /// Lists and changes the members of the cluster
 #[derive(Subcommand)]

@@ -25,7 +25,7 @@ use super::watch::{self, Watch};
 use crate::cli::common::failure::Failure;
 use crate::cli::common::flags::{ArgForms as _, CommandForms as _};
 use crate::cli::common::{output, password};
-use crate::tools::client::{Credentials, DialOptions, Login};
+use crate::client::{Credentials, DialOptions, Login};
 
 const PAGE_KEYS: i64 = 1000;
 /// The first copy sends a transaction before its keys and values would exceed this size.

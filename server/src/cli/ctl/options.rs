@@ -10,6 +10,7 @@ use std::time::Duration;
 use clap::builder::StringValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches as _};
+use quorate_member::config;
 use quorate_proto::shell::shell_word;
 
 use crate::cli::common::failure::{Failure, warn};
@@ -17,8 +18,7 @@ use crate::cli::common::flags::{ArgForms as _, Sourced, WithSource, duration, sh
 use crate::cli::common::login::{self, LoginFlags};
 use crate::cli::common::member_flags::variables;
 use crate::cli::common::output::Output;
-use crate::config;
-use crate::tools::client::DialOptions;
+use crate::client::DialOptions;
 
 /// The name of the client of etcd.
 pub(super) const ETCDCTL: &str = "etcdctl";

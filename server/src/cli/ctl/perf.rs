@@ -18,7 +18,7 @@ use super::kv;
 use crate::cli::common::failure::Failure;
 use crate::cli::common::flags::{ArgForms as _, Unsupported};
 use crate::cli::common::output;
-use crate::server::StopSignals;
+use crate::lifecycle::StopSignals;
 
 const DURATION: Duration = Duration::from_secs(60);
 const KEY_BYTES: usize = 256;

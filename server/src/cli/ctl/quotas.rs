@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use quorate_base::text::size;
+use quorate_member::config::prefix_warning;
 use quorate_proto::insightpb::{PrefixQuota, QuotasRequest, QuotasResponse};
 use tonic::{Code, Status};
 
@@ -10,8 +12,6 @@ use super::maintenance::{Answers, EachEndpointArgs, ask_each};
 use crate::cli::common::encode::{Json, quote};
 use crate::cli::common::failure::{Failure, warn};
 use crate::cli::common::output::{self, Format, Reply, Table, Text};
-use crate::config::prefix_warning;
-use crate::text::size;
 
 const HEADER: &[&str] = &["prefix", "mode", "keys", "bytes", "rate limit", "refused", "delayed"];
 

@@ -34,7 +34,7 @@ use super::{kv, lease};
 use crate::cli::common::failure::{Failure, warn};
 use crate::cli::common::flags::{ArgForms as _, CommandForms as _};
 use crate::cli::common::output::Output;
-use crate::server::StopSignals;
+use crate::lifecycle::StopSignals;
 
 /// The time after which an election forgets a candidate that is gone.
 const CANDIDATE_TTL_SECONDS: i64 = 60;

@@ -1,10 +1,11 @@
-//! `undelete`: brings back deleted keys. [`crate::tools::undo`] plans and writes, and this command prints.
+//! `undelete`: brings back deleted keys. [`crate::undo`] plans and writes, and this command prints.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 
 use bytes::Bytes;
 use clap::Args;
+use quorate_base::text::{counted, time_ms};
 use quorate_proto::input;
 
 use super::client::Client;
@@ -16,8 +17,7 @@ use crate::cli::common::encode::Json;
 use crate::cli::common::failure::{Failure, say};
 use crate::cli::common::flags::{ArgForms as _, CommandForms as _};
 use crate::cli::common::output::{Format, Output, Reply, Text};
-use crate::text::{counted, time_ms};
-use crate::tools::undo::{
+use crate::undo::{
     Advice, Bound, Change, Choice, EarlyCompaction, Obstacle, Plan, Selection, Undelete,
     UndeleteRequest, Unselected, Window, Writer, plan_undelete,
 };
@@ -178,7 +178,7 @@ fn print_plan(output: Output, plan: &Plan, request: &UndeleteRequest) -> Result<
 }
 
 fn line<'a>(change: &'a Change, obstacle: Option<&'a Obstacle>) -> Line<'a> {
-    Line { change, obstacle, show_key: crate::text::key }
+    Line { change, obstacle, show_key: quorate_base::text::key }
 }
 
 /// Counts the keys that are still missing, and prints the next steps. Fails unless the accident is undone.

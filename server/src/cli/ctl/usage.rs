@@ -1,15 +1,15 @@
 //! `usage`: shows which prefixes and keys take the space in a cluster.
 
 use clap::Args;
+use quorate_base::text::grouped;
 use quorate_proto::insightpb::UsageRequest;
 
 use super::client::Client;
 use super::kv::Consistency;
 use crate::cli::common::failure::{Failure, say};
 use crate::cli::common::usage::UsageFlags;
-use crate::text::grouped;
-use crate::tools::client::usage::{self, Usage};
-use crate::tools::client::{CallError, CallFault};
+use crate::client::usage::{self, Usage};
+use crate::client::{CallError, CallFault};
 
 /// Paging through more keys takes long enough to announce it.
 const QUIET_KEYS_MAX: u64 = 100_000;

@@ -1,13 +1,13 @@
 //! `get --yaml`: prints each value as a YAML document, and Kubernetes objects with their fields.
 
 use clap::Args;
+use quorate_base::text::{key, quote};
 
 use super::replies::Keys;
 use crate::cli::common::failure::{Failure, say};
 use crate::cli::common::flags::ArgForms as _;
 use crate::cli::common::output::{self, Format, Output};
-use crate::text::{key, quote};
-use crate::tools::manifest::{self, Secrets};
+use crate::yaml::{self, Secrets};
 
 /// Begins a value that the API server has encrypted.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
@@ -46,7 +46,7 @@ impl YamlFlags {
 pub(super) fn print(keys: &Keys, secrets: Secrets, is_value_only: bool) -> Result<(), Failure> {
     let mut has_secret = false;
     for (at, kv) in keys.kvs.iter().enumerate() {
-        let manifest = manifest::read(&kv.value, secrets);
+        let manifest = yaml::read(&kv.value, secrets);
         has_secret |= manifest.as_ref().is_some_and(|manifest| manifest.is_secret);
         let yaml = match manifest {
             Some(manifest) => manifest.yaml,

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_logic::mvcc::prefix_range;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
@@ -11,8 +12,7 @@ use quorate_proto::etcdserverpb::{
 use serde_json::json;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::logic::mvcc::prefix_range;
-use crate::tools::client::{CallError, Connection, DialOptions, FailoverClient};
+use crate::client::{CallError, Connection, DialOptions, FailoverClient};
 
 /// The sample uses 84 % of the first quota, so eight more keys reach it.
 pub(super) const QUOTA_FILE: &str = "\
@@ -39,9 +39,9 @@ const LOAD_STEPS: usize = 36_000;
 
 /// Values that a `kube-apiserver` 1.34 has stored.
 const OBJECTS: [(&str, &[u8]); 3] = [
-    ("/registry/deployments/shop/web", include_bytes!("../../tools/manifest/samples/deployment")),
-    ("/registry/secrets/shop/database", include_bytes!("../../tools/manifest/samples/secret")),
-    ("/registry/services/specs/shop/web", include_bytes!("../../tools/manifest/samples/service")),
+    ("/registry/deployments/shop/web", include_bytes!("../../yaml/samples/deployment")),
+    ("/registry/secrets/shop/database", include_bytes!("../../yaml/samples/secret")),
+    ("/registry/services/specs/shop/web", include_bytes!("../../yaml/samples/service")),
 ];
 
 pub(super) async fn write(options: &DialOptions) -> Result<(), CallError> {

@@ -16,11 +16,13 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use quorate_member::config::{
+    Config, ConfigError, FirstStart, MemberSource, Members, Url, host_of,
+};
 use tokio::time::Instant;
 
 use super::common::start_checks;
-use crate::config::{Config, ConfigError, FirstStart, MemberSource, Members, Url, host_of};
-use crate::server::StopSignals;
+use crate::lifecycle::StopSignals;
 
 /// The longest wait for the DNS record of a new host or pod. As in etcd.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -8,15 +8,15 @@
 //! The members that registered first are the cluster, so all members read the same list.
 
 use prost::Message as _;
+use quorate_member::config::{InitialCluster, Members, RegistryConfig, parse_members};
+use quorate_member::telemetry::status_reason;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::{PutRequest, RangeRequest};
 use quorate_proto::mvccpb::KeyValue;
 use tonic::{Code, Status};
 
 use super::RETRY_INTERVAL;
-use crate::config::{InitialCluster, Members, RegistryConfig, parse_members};
-use crate::telemetry::status_reason;
-use crate::tools::client::{ConnectError, Connection, Credentials, Login, Service};
+use crate::client::{ConnectError, Connection, Credentials, Login, Service};
 
 type Kv = KvClient<Service>;
 

@@ -3,11 +3,11 @@
 //! A member finds itself by the addresses of its advertised URLs. A target that does not resolve yet stays in the
 //! list, unlike in etcd: members with different lists could form different clusters.
 
+use quorate_member::config::{Members, SrvConfig, Url};
 use tokio::time::Instant;
 
 use super::dns::Resolver;
 use super::{RESOLVE_TIMEOUT, resolve};
-use crate::config::{Members, SrvConfig, Url};
 
 pub(super) async fn members(
     resolver: &Resolver,

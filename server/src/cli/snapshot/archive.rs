@@ -1,18 +1,18 @@
 //! The flags that name an archive, and the commands `status`, `verify` and `merge` on an archive.
 
 use clap::Args;
+use quorate_backup::archive::{
+    self, Archive, ArchiveError, MERGE_AGE_MS, Outline, Range, Reader, Reason, Span, time_text,
+};
+use quorate_backup::commands::error::{SnapshotError, archive_failed};
+use quorate_backup::commands::snapshots::archive_at;
+use quorate_backup::encryption::Keyring;
+use quorate_backup::location::Location;
+use quorate_member::config;
 use serde_json::{Value, json};
 
 use super::invocation::DIRECTORY_HELP;
 use super::terminal::{Progress, say, warn};
-use crate::config;
-use crate::tools::backup::archive::{
-    self, Archive, ArchiveError, MERGE_AGE_MS, Outline, Range, Reader, Reason, Span, time_text,
-};
-use crate::tools::backup::commands::error::{SnapshotError, archive_failed};
-use crate::tools::backup::commands::snapshots::archive_at;
-use crate::tools::backup::encryption::Keyring;
-use crate::tools::backup::location::Location;
 
 /// Replaces the small chunks of an archive by large ones; `save --archive` does that too
 #[derive(Args)]

@@ -4,10 +4,10 @@ use std::io::{self, Write};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use quorate_backup::archive::{Listed, TimelineId, time_text};
 use serde_json::{Value, json};
 
-use crate::tools::backup::archive::{Listed, TimelineId, time_text};
-use crate::tools::undo::{Burst, Bursts};
+use crate::undo::{Burst, Bursts};
 
 /// The default of `--min-deletes` with `--bursts`.
 pub(super) const DELETES_MIN: usize = 10;
@@ -73,7 +73,7 @@ impl Collector {
         let prefixes = burst.prefixes();
         let shown = prefixes.iter().take(PREFIXES_SHOWN);
         let mut shown: Vec<String> = shown
-            .map(|(prefix, count)| format!("{} ({count})", crate::text::key(prefix)))
+            .map(|(prefix, count)| format!("{} ({count})", quorate_base::text::key(prefix)))
             .collect();
         if prefixes.len() > PREFIXES_SHOWN {
             shown.push(format!("and {} more", prefixes.len() - PREFIXES_SHOWN));

@@ -1,17 +1,17 @@
 //! `quorate snapshot convert` and `save --etcd-version`: snapshots for the way back to etcd.
 
 use clap::Args;
+use quorate_backup::commands::error::SnapshotError;
+use quorate_backup::commands::snapshots::{
+    Draft, PRIVATE_MODE, check, convert, fetch_marked, mark, open, say_next_step, warn_of_marks,
+};
+use quorate_backup::location::{Location, Manifest, Marks, Provenance, Retries};
 use quorate_proto::jobs::Report;
+use quorate_storage::backup::EtcdVersion;
 
 use super::invocation::{Invocation, SNAPSHOT_HELP};
 use super::terminal::{Progress, Terminal, say};
 use crate::cli::common::flags::ArgForms as _;
-use crate::storage::backup::EtcdVersion;
-use crate::tools::backup::commands::error::SnapshotError;
-use crate::tools::backup::commands::snapshots::{
-    Draft, PRIVATE_MODE, check, convert, fetch_marked, mark, open, say_next_step, warn_of_marks,
-};
-use crate::tools::backup::location::{Location, Manifest, Marks, Provenance, Retries};
 
 pub(super) const VERSION_HELP: &str =
     "Write the snapshot for this version of etcd: 3.5, 3.6 or 3.7";

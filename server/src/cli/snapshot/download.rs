@@ -22,17 +22,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
+use quorate_backup::commands::error::{SnapshotError, failed};
+use quorate_backup::commands::{Origin, RunningCluster};
+use quorate_backup::location::LocalFile;
+use quorate_backup::saved_revision;
+use quorate_storage::backup::{Download, Image};
+use quorate_storage::os_fs::open_read_only;
 use quorate_transport::Connector;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::terminal::{Progress, warn};
-use crate::storage::backup::{Download, Image};
-use crate::storage::os_fs::open_read_only;
-use crate::tools::backup::commands::error::{SnapshotError, failed};
-use crate::tools::backup::commands::{Origin, RunningCluster};
-use crate::tools::backup::location::LocalFile;
-use crate::tools::backup::saved_revision;
-use crate::tools::client::{
+use crate::client::{
     AWAITS_QUORUM, CALL_TIMEOUT, Credentials, Member, TransferEvent, TransferFault, Unconfirmed,
     split_endpoints,
 };

@@ -7,18 +7,18 @@ use std::os::unix::ffi::OsStringExt as _;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
+use quorate_backup::archive::{
+    Archive, ArchiveError, Filter, Listed, Span, TimelineId, history, time_text,
+};
+use quorate_backup::commands::error::{SnapshotError, archive_failed, failed};
+use quorate_base::text::time_ms;
 use serde_json::{Value, json};
 
 use super::bursts::{self, Collector};
 use super::invocation::DIRECTORY_HELP;
 use super::terminal::warn;
 use crate::cli::common::flags::ArgForms as _;
-use crate::text::time_ms;
-use crate::tools::backup::archive::{
-    Archive, ArchiveError, Filter, Listed, Span, TimelineId, history, time_text,
-};
-use crate::tools::backup::commands::error::{SnapshotError, archive_failed, failed};
-use crate::tools::manifest::{self, Secrets};
+use crate::yaml::{self, Secrets};
 
 /// The part of a key that one line shows.
 const KEY_BYTES_SHOWN: usize = 120;
@@ -37,7 +37,7 @@ impl Detail {
     /// The released forms keep their escapes, because programs read them.
     fn show_key(self, key: &[u8]) -> String {
         match self {
-            Self::Yaml(_) => crate::text::key(key),
+            Self::Yaml(_) => quorate_base::text::key(key),
             Self::FirstKey | Self::Keys | Self::Values => key.escape_ascii().to_string(),
         }
     }
@@ -46,7 +46,7 @@ impl Detail {
     fn after_key(self, value: &[u8]) -> String {
         match self {
             Self::FirstKey | Self::Keys => String::new(),
-            Self::Yaml(secrets) if let Some(manifest) = manifest::read(value, secrets) => {
+            Self::Yaml(secrets) if let Some(manifest) = yaml::read(value, secrets) => {
                 manifest.yaml.lines().flat_map(|line| ["\n    ", line]).collect()
             }
             Self::Values | Self::Yaml(_) => format!(" = {}", value.escape_ascii()),

@@ -3,17 +3,17 @@
 use std::io;
 
 use clap::Args;
+use quorate_backup::archive::Archive;
+use quorate_backup::commands::error::{SnapshotError, failed};
+use quorate_backup::commands::snapshots::archive_at;
+use quorate_backup::encryption::Keyring;
+use quorate_backup::location::Location;
 
 use super::job::JobSettings;
 use super::keys;
 use super::plaintext::Guard;
 use crate::cli::common::login::{self, LoginFlags};
-use crate::tools::backup::archive::Archive;
-use crate::tools::backup::commands::error::{SnapshotError, failed};
-use crate::tools::backup::commands::snapshots::archive_at;
-use crate::tools::backup::encryption::Keyring;
-use crate::tools::backup::location::Location;
-use crate::tools::client::Credentials;
+use crate::client::Credentials;
 
 pub(super) const SNAPSHOT_HELP: &str = "A file, or a URL like s3://bucket/name";
 pub(super) const BACKUP_HELP: &str = "A file, or a URL like s3://bucket/name; or an archive";

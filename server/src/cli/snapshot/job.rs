@@ -13,17 +13,16 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use quorate_backup::commands::error::{SnapshotError, failed, restore_refused};
+use quorate_backup::commands::lineage::Successor;
+use quorate_backup::commands::retry::JobSigns;
+use quorate_backup::survey::is_owner;
 use quorate_proto::jobs::{
     BUMP_VARIABLE, CHECKS_TARGET_VARIABLE, DATA_BYTES_MAX_VARIABLE, LINEAGE_VARIABLE,
     LivingNamesakes, NAMESAKES_VARIABLE, OWNER_VARIABLE, READABLE_BY_ALL_VARIABLE,
     REFUSE_AUTH_VARIABLE, REFUSES_KEY_VARIABLE, REFUSES_PLAINTEXT_VARIABLE, REFUSES_STALE_VARIABLE,
     REPLACES_VARIABLE, REPORT_VARIABLE,
 };
-
-use crate::tools::backup::commands::error::{SnapshotError, failed, restore_refused};
-use crate::tools::backup::commands::lineage::Successor;
-use crate::tools::backup::commands::retry::JobSigns;
-use crate::tools::backup::survey::is_owner;
 
 /// The name of the file in which a container leaves its result for Kubernetes.
 const TERMINATION_MESSAGE: &str = "termination-log";

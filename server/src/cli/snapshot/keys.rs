@@ -7,12 +7,12 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use clap::builder::{PathBufValueParser, TypedValueParser as _, ValueParser, ValueParserFactory};
+use quorate_backup::commands::error::SnapshotError;
+use quorate_backup::encryption::{KeyError, Keyring};
 use quorate_proto::jobs::KEY_VARIABLE;
 
 use super::job::refuses_key;
-use crate::tools::backup::commands::error::SnapshotError;
-use crate::tools::backup::encryption::{KeyError, Keyring};
-use crate::tools::client::{Credentials, split_endpoints};
+use crate::client::{Credentials, split_endpoints};
 
 /// `--key-file` is the TLS key of a member, which a restore takes too.
 pub(super) const FILE_FLAG: &str = "backup-key-file";
@@ -109,7 +109,8 @@ fn read_file(path: &Path) -> Result<Keyring, String> {
     if read.map_err(|error| format!("{name}: {error}"))? as u64 == FILE_BYTES_MAX {
         return Err(format!("{name} is too large for a key file; give the output of `age-keygen`"));
     }
-    Keyring::parse(&crate::text::decode(&bytes).lossy).map_err(|error| format!("{name}: {error}"))
+    Keyring::parse(&quorate_base::text::decode(&bytes).lossy)
+        .map_err(|error| format!("{name}: {error}"))
 }
 
 pub(super) fn unusable(origin: &str, reason: String) -> SnapshotError {
@@ -121,9 +122,9 @@ mod tests {
     #![expect(deprecated, reason = "users still have classic keys")]
 
     use age::secrecy::ExposeSecret as _;
+    use quorate_base::text::as_saved_on_windows;
 
     use super::*;
-    use crate::text::as_saved_on_windows;
 
     fn file_with(bytes: &[u8]) -> tempfile::NamedTempFile {
         let file = tempfile::NamedTempFile::new().unwrap();

@@ -4,15 +4,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
+use quorate_backup::commands::error::SnapshotError;
+use quorate_backup::commands::retry;
+use quorate_backup::last_entry;
+use quorate_storage::fs::SharedFs;
+use quorate_storage::os_fs::OsFs;
 
 use super::job::JobSettings;
 use super::report;
 use super::terminal::{Terminal, say};
-use crate::storage::fs::SharedFs;
-use crate::storage::os_fs::OsFs;
-use crate::tools::backup::commands::error::SnapshotError;
-use crate::tools::backup::commands::retry;
-use crate::tools::backup::last_entry;
 
 /// Prints the cluster ID of a stopped member, and term and index of its last Raft entry
 #[derive(Args)]

@@ -1,16 +1,16 @@
 //! `quorate snapshot list`: shows the snapshots and archives in a target.
 
 use clap::Args;
+use quorate_backup::archive::time_text;
+use quorate_backup::commands::error::{SnapshotError, listing_failed};
+use quorate_backup::location::{Folder, Location};
+use quorate_backup::survey::{Backup, Choice, Lineage, Survey};
+use quorate_base::text::escaped;
 use quorate_proto::columns::align;
 use quorate_proto::targets::{ListedBackup, Listing, Newest};
 
 use super::invocation::DIRECTORY_HELP;
 use super::terminal::{say, warn};
-use crate::text::escaped;
-use crate::tools::backup::archive::time_text;
-use crate::tools::backup::commands::error::{SnapshotError, listing_failed};
-use crate::tools::backup::location::{Folder, Location};
-use crate::tools::backup::survey::{Backup, Choice, Lineage, Survey};
 
 /// Follows a table in which a snapshot has no cluster ID.
 const UNKNOWN_CLUSTER: &str = "\

@@ -4,7 +4,7 @@
 //! etcd and its tools read the snapshots of this program, and this program reads theirs. An *archive* is a
 //! continuous backup, which `follow` writes. With a key, the stored file is that snapshot in the format of age.
 //!
-//! This folder turns flags and variables into typed requests, and prints. `tools::backup::commands` does the work of
+//! This folder turns flags and variables into typed requests, and prints. `quorate_backup::commands` does the work of
 //! `save`, `restore`, `resume` and `delete`.
 
 mod archive;
@@ -45,9 +45,10 @@ pub use self::restore::announce_refused;
 pub(super) use self::restore::{RestoreFlags, announce, restore_with};
 pub(super) use self::save::{SaveFileFlags, save_file};
 pub(super) use self::status::{fetch, inspect};
+use quorate_backup::commands::error::{SnapshotError, failed};
+use quorate_backup::location::Location;
+
 use super::common::flags::ArgForms as _;
-use crate::tools::backup::commands::error::{SnapshotError, failed};
-use crate::tools::backup::location::Location;
 
 /// Saves the keys of a cluster, and makes a new cluster from them
 #[derive(Args)]

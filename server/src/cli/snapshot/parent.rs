@@ -4,13 +4,12 @@
 
 use std::collections::VecDeque;
 
+use quorate_backup::archive::{Archive, ArchiveError};
+use quorate_backup::commands::error::SnapshotError;
+use quorate_backup::encryption::Keyring;
+use quorate_backup::location::{Folder, Location, LocationError};
+use quorate_base::text::escaped;
 use quorate_proto::jobs::Fault;
-
-use crate::text::escaped;
-use crate::tools::backup::archive::{Archive, ArchiveError};
-use crate::tools::backup::commands::error::SnapshotError;
-use crate::tools::backup::encryption::Keyring;
-use crate::tools::backup::location::{Folder, Location, LocationError};
 
 /// The search only improves an error, so it ends after this many folders, and at the first failed request.
 const FOLDERS_MAX: usize = 32;

@@ -8,15 +8,15 @@
 //!
 //! `--encrypt=false` asks for plaintext. Its snapshot is then the newest one, so later saves need no flag.
 
+use quorate_backup::commands::error::SnapshotError;
+use quorate_backup::encryption::Keyring;
+use quorate_backup::location::{Location, LocationError};
+use quorate_member::config::typos;
 use quorate_proto::jobs::KEY_VARIABLE;
 
 use super::job::JobSettings;
 use super::keys::{FILE_FLAG, SECRET_PREFIX, unusable};
 use super::terminal::warn;
-use crate::config::typos;
-use crate::tools::backup::commands::error::SnapshotError;
-use crate::tools::backup::encryption::Keyring;
-use crate::tools::backup::location::{Location, LocationError};
 
 pub(super) const ENCRYPT_HELP: &str =
     "Fail unless there is a key; --encrypt=false allows plaintext beside encrypted snapshots";

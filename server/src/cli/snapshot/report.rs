@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use quorate_backup::commands::error::{SnapshotError, failed};
 use quorate_proto::jobs::{REPORT_VARIABLE, Report};
 use serde_json::json;
 
 use super::job::JobSettings;
 use super::terminal::warn;
-use crate::tools::backup::commands::error::{SnapshotError, failed};
 
 /// A container's termination message has at most 4,096 bytes.
 const WARNING_CHARS_MAX: usize = 600;

@@ -13,9 +13,26 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::Args;
+use quorate_backup::archive::{Archive, Target, TimelineId, time_text};
+use quorate_backup::commands::error::{SnapshotError, failed, restore_refused};
+use quorate_backup::commands::restore::{
+    self, NewMember, ONE_MOMENT, RestoreRequest, RestoreSource,
+};
+use quorate_backup::commands::resume::{self, Backups, ResumeRequest};
+use quorate_backup::commands::retry::{RestoreAttempt, RestoreJob};
+use quorate_backup::commands::snapshots::archive_at;
+use quorate_backup::location::Location;
+use quorate_backup::{BackupRestoreError, RestoreOptions};
+use quorate_member::config::{self, Config, ConfigError};
 use quorate_proto::input::{self, InputError};
 use quorate_proto::jobs::{OWNER_VARIABLE, Report};
 use quorate_proto::targets::RESTORED_REVISIONS;
+use quorate_storage::bulk_fs::BulkFs;
+use quorate_storage::data_dir::{DataDir, DataDirError};
+use quorate_storage::fs::SharedFs;
+use quorate_storage::os_fs::OsFs;
+use quorate_storage::recovery::{RecoverError, Setup, survivor};
+use quorate_storage::state::Compression;
 
 use super::invocation::{BACKUP_HELP, DIRECTORY_HELP, Invocation};
 use super::job::JobSettings;
@@ -24,24 +41,7 @@ use super::terminal::Terminal;
 use crate::cli::common::flags::{ArgForms as _, Sourced, WithSource, hex_id};
 use crate::cli::common::member_flags::MemberFlags;
 use crate::cli::discovery::find_members;
-use crate::config::{self, Config, ConfigError};
-use crate::server::setup;
-use crate::storage::bulk_fs::BulkFs;
-use crate::storage::data_dir::{DataDir, DataDirError};
-use crate::storage::fs::SharedFs;
-use crate::storage::os_fs::OsFs;
-use crate::storage::recovery::{RecoverError, Setup, survivor};
-use crate::storage::state::Compression;
-use crate::tools::backup::archive::{Archive, Target, TimelineId, time_text};
-use crate::tools::backup::commands::error::{SnapshotError, failed, restore_refused};
-use crate::tools::backup::commands::restore::{
-    self, NewMember, ONE_MOMENT, RestoreRequest, RestoreSource,
-};
-use crate::tools::backup::commands::resume::{self, Backups, ResumeRequest};
-use crate::tools::backup::commands::retry::{RestoreAttempt, RestoreJob};
-use crate::tools::backup::commands::snapshots::archive_at;
-use crate::tools::backup::location::Location;
-use crate::tools::backup::{BackupRestoreError, RestoreOptions};
+use crate::lifecycle::setup;
 
 /// The first number that `--bump-revision` and `--min-revision` refuse.
 const RAISE_END: i64 = 1 << 62;
@@ -155,7 +155,7 @@ fn options(args: &RestoreFlags, job: &JobSettings, config: &Config) -> RestoreOp
 fn compression(config: &Config, job: &JobSettings) -> Compression {
     match config.storage.compresses {
         None if job.signs.is_job() => Compression::of_setting(false),
-        _ => crate::server::compression(config),
+        _ => crate::lifecycle::compression(config),
     }
 }
 
@@ -252,7 +252,8 @@ pub(super) async fn run(
         false => Archive::find(place, keyring.clone()).await,
     };
     // An age must mean one time throughout. The archive refuses an invalid text, and names the times that it has.
-    let fixed = |text: &String| crate::text::time_ms(text).map_or_else(|_| text.clone(), time_text);
+    let fixed =
+        |text: &String| quorate_base::text::time_ms(text).map_or_else(|_| text.clone(), time_text);
     let time = args.to_time.as_ref().map(fixed);
     let target = match (&time, &args.to_revision) {
         (Some(time), _) => Target::Time(time),

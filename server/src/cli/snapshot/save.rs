@@ -4,7 +4,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use quorate_backup::archive::{Linking, find_linking, is_inner_base};
+use quorate_backup::commands::delete::{self, ArchiveChoice, DeleteRequest};
+use quorate_backup::commands::error::{SnapshotError, failed};
+use quorate_backup::commands::save::{self, BumpHasher, SaveRequest, SaveSource};
+use quorate_backup::commands::snapshots::{Draft, PRIVATE_MODE, check, mark, open};
+use quorate_backup::commands::{Origin, RunningCluster as _};
+use quorate_backup::encryption::Keyring;
+use quorate_backup::location::{LocalFile, Location, Manifest, Provenance, Summary};
 use quorate_proto::jobs::{BumpHashes, Report, WarningKind};
+use quorate_storage::backup::{EtcdVersion, Image};
 
 use super::download::Endpoints;
 use super::invocation::{ConnectionFlags, Invocation, SNAPSHOT_HELP};
@@ -13,16 +22,7 @@ use super::report::write_result;
 use super::terminal::{Terminal, warn};
 use super::{archive, convert, keys};
 use crate::cli::common::flags::ArgForms as _;
-use crate::storage::backup::{EtcdVersion, Image};
-use crate::tools::backup::archive::{Linking, find_linking, is_inner_base};
-use crate::tools::backup::commands::delete::{self, ArchiveChoice, DeleteRequest};
-use crate::tools::backup::commands::error::{SnapshotError, failed};
-use crate::tools::backup::commands::save::{self, BumpHasher, SaveRequest, SaveSource};
-use crate::tools::backup::commands::snapshots::{Draft, PRIVATE_MODE, check, mark, open};
-use crate::tools::backup::commands::{Origin, RunningCluster as _};
-use crate::tools::backup::encryption::Keyring;
-use crate::tools::backup::location::{LocalFile, Location, Manifest, Provenance, Summary};
-use crate::tools::rehearsal::bump_hashes;
+use crate::rehearsal::bump_hashes;
 
 /// The mode in a backup Job, because a restore Job may have another UID. Access to the PVC protects the file.
 const SHARED_MODE: u32 = 0o644;

@@ -4,6 +4,12 @@ use std::io::{self, IsTerminal as _};
 
 use clap::Args;
 use clap::builder::StringValueParser;
+use quorate_backup::archive::Archive;
+use quorate_backup::commands::error::{SnapshotError, failed};
+use quorate_backup::commands::snapshots::{self, open, summarize};
+use quorate_backup::encryption::Keyring;
+use quorate_backup::location::{LocalFile, Location, Summary};
+use quorate_base::text::size;
 use quorate_proto::jobs::Fault;
 
 use super::archive;
@@ -13,12 +19,6 @@ use crate::cli::common::failure::Failure;
 use crate::cli::common::flags::{ArgForms as _, Sourced, WithSource};
 use crate::cli::common::output::Output;
 use crate::cli::common::status::Status;
-use crate::text::size;
-use crate::tools::backup::archive::Archive;
-use crate::tools::backup::commands::error::{SnapshotError, failed};
-use crate::tools::backup::commands::snapshots::{self, open, summarize};
-use crate::tools::backup::encryption::Keyring;
-use crate::tools::backup::location::{LocalFile, Location, Summary};
 
 /// Shows revision, keys and size of a snapshot, or the ranges of an archive
 #[derive(Args)]

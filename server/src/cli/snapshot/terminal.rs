@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
+use quorate_backup::commands::Host;
+use quorate_backup::commands::error::{SnapshotError, failed};
+use quorate_backup::{archive, location};
+use quorate_base::text::size;
+use quorate_storage::fs::SharedFs;
+use quorate_storage::os_fs::OsFs;
 
 use crate::cli::common::output::unless_closed;
-use crate::storage::fs::SharedFs;
-use crate::storage::os_fs::OsFs;
-use crate::text::size;
-use crate::tools::backup::commands::Host;
-use crate::tools::backup::commands::error::{SnapshotError, failed};
-use crate::tools::backup::{archive, location};
 
 /// Time between two reports of progress on a terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);

@@ -6,22 +6,22 @@ use std::collections::BTreeMap;
 use std::io;
 
 use clap::Args;
+use quorate_backup::archive::Archive;
+use quorate_backup::commands::error::{SnapshotError, failed};
+use quorate_backup::commands::snapshots::{fetch, open};
+use quorate_backup::location::Location;
+use quorate_logic::mvcc::{KeyRows, Row, RowKey, stored};
+use quorate_logic::usage::Tally;
 use quorate_proto::etcdserverpb::ResponseHeader;
 use quorate_proto::insightpb::{UsageRequest, UsageResponse};
+use quorate_storage::backup::{Image, ImageError};
 
 use super::invocation::{Invocation, SNAPSHOT_HELP};
 use super::terminal::Terminal;
 use crate::cli::common::failure::Failure;
 use crate::cli::common::flags::ArgForms as _;
 use crate::cli::common::usage::{self, UsageFlags};
-use crate::logic::mvcc::{KeyRows, Row, RowKey, stored};
-use crate::logic::usage::Tally;
-use crate::storage::backup::{Image, ImageError};
-use crate::tools::backup::archive::Archive;
-use crate::tools::backup::commands::error::{SnapshotError, failed};
-use crate::tools::backup::commands::snapshots::{fetch, open};
-use crate::tools::backup::location::Location;
-use crate::tools::client::usage::{Source, Usage};
+use crate::client::usage::{Source, Usage};
 
 /// Shows which prefixes and keys take the space in a snapshot, also one of etcd
 #[derive(Args)]

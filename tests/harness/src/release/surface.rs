@@ -25,17 +25,17 @@ pub fn read(binary: &Path, source: &Path) -> anyhow::Result<Surface> {
     let text = |path: &str| std::fs::read_to_string(source.join(path)).unwrap_or_default();
     let mut surface = Surface::new();
     add_subcommands(binary, &[], &mut surface)?;
-    surface.extend(member_flags(&text("server/src/config/flags.txt")));
+    surface.extend(member_flags(&text("server/member/src/config/flags.txt")));
     let answered =
         ["--h", "--help", "--version"].into_iter().filter(|flag| run(binary, &[flag]).is_ok());
     surface.extend(answered.map(|flag| format!("flag {flag}")));
     surface.extend(operator_flags(&text("operator/src/main.rs")));
-    surface.extend(exit_codes(&text("server/src/storage/data_dir/error.rs")));
+    surface.extend(exit_codes(&text("server/storage/src/data_dir/error.rs")));
     surface.extend(exit_codes(&text("proto/src/member_exit.rs")));
     surface.extend(peer_protocol(&text("proto/quorate/peer.proto")));
     surface.extend(served_metrics(binary)?);
     // Each row of the server's table ends with a semicolon. Each item of the operator ends with a brace.
-    surface.extend(declared_metrics(&text("server/src/telemetry/metrics.rs"), ";\n"));
+    surface.extend(declared_metrics(&text("server/member/src/telemetry/metrics.rs"), ";\n"));
     surface.extend(declared_metrics(&text("operator/src/metrics.rs"), "\n}"));
     for path in list(&source.join("crds")).unwrap_or_default() {
         let crd: Value = serde_saphyr::from_str(&std::fs::read_to_string(&path)?)?;
@@ -137,7 +137,7 @@ fn operator_flags(source: &str) -> Vec<String> {
 
 fn exit_codes(source: &str) -> impl Iterator<Item = String> {
     source.lines().filter_map(|line| {
-        let (name, code) = line.trim().strip_prefix("pub const ")?.split_once(": u8 = ")?;
+        let (name, code) = line.split_once(" const ")?.1.split_once(": u8 = ")?;
         let code: u8 = code.strip_suffix(';')?.parse().ok()?;
         Some(format!("exit {code} {name}"))
     })

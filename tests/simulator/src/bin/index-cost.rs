@@ -4,9 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Parser;
-use quorate_server::logic::mvcc::{
-    KeySpace, Limits, Put, Revision, Row, Rows, RowsError, ScanBounds,
-};
+use quorate_logic::mvcc::{KeySpace, Limits, Put, Revision, Row, Rows, RowsError, ScanBounds};
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

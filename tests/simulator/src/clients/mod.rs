@@ -15,6 +15,7 @@ use std::future::Future;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
+use quorate_member::runtime::handle::Handle;
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::kv_server::Kv;
 use quorate_proto::etcdserverpb::lease_server::Lease;
@@ -22,7 +23,6 @@ use quorate_proto::etcdserverpb::maintenance_server::Maintenance;
 use quorate_proto::etcdserverpb::{
     AlarmRequest, AlarmType, DefragmentRequest, LeaseGrantRequest, RangeRequest, RangeResponse,
 };
-use quorate_server::member::runtime::handle::Handle;
 use tonic::codegen::tokio_stream::Stream as _;
 use tonic::metadata::MetadataValue;
 use tonic::{Request as Wire, Status};

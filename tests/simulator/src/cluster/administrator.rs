@@ -4,8 +4,8 @@
 //! Once that is made, the former one is made as well, or never will be. Only then may another disk be lost. Otherwise
 //! a late removal could take the majority away.
 
-use quorate_server::logic::state_machine::{ConfChangeKind, Member};
-use quorate_server::member::runtime::handle::{ChangeError, Handle};
+use quorate_logic::state_machine::{ConfChangeKind, Member};
+use quorate_member::runtime::handle::{ChangeError, Handle};
 
 use super::machine::Machine;
 use super::run::{Run, position};

@@ -7,10 +7,10 @@
 //!
 //! These processes have no clients and no faults.
 
-use quorate_server::logic::consensus::{Message, MessageKind};
-use quorate_server::member::runtime::RunError;
-use quorate_server::member::runtime::handle::Handle;
-use quorate_server::storage::data_dir::exit;
+use quorate_logic::consensus::{Message, MessageKind};
+use quorate_member::runtime::RunError;
+use quorate_member::runtime::handle::Handle;
+use quorate_storage::data_dir::exit;
 
 use super::run::{Run, position};
 use crate::coverage::Fault;

@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use quorate_server::logic::replica::Capture;
-use quorate_server::member::runtime::handle::{Handle, RequestError};
-use quorate_server::member::runtime::repair::{Attempt, DonorSearch, Installation, SearchStep};
-use quorate_server::storage::recovery::RecoverError;
-use quorate_server::storage::state::{ReceiveError, StateReceiver, StateSource};
+use quorate_logic::replica::Capture;
+use quorate_member::runtime::handle::{Handle, RequestError};
+use quorate_member::runtime::repair::{Attempt, DonorSearch, Installation, SearchStep};
+use quorate_storage::recovery::RecoverError;
+use quorate_storage::state::{ReceiveError, StateReceiver, StateSource};
 
 use super::repairs::FORCED;
 use super::run::{Run, position};

@@ -5,10 +5,10 @@ use std::future::ready;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-use quorate_server::logic::consensus::ConfState;
-use quorate_server::logic::replica::Event;
-use quorate_server::member::peer::{ListedProcess, RetryPause};
-use quorate_server::member::runtime::handle::{Answer, Handle, RequestError};
+use quorate_logic::consensus::ConfState;
+use quorate_logic::replica::Event;
+use quorate_member::peer::{ListedProcess, RetryPause};
+use quorate_member::runtime::handle::{Answer, Handle, RequestError};
 
 use super::donors::Pull;
 use super::monitors::{Rounds, Stopping};

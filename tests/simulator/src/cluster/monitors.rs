@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_server::member::runtime::handle::Handle;
-use quorate_server::member::runtime::repair::{Monitor, StoreReport, Turn};
+use quorate_member::runtime::handle::Handle;
+use quorate_member::runtime::repair::{Monitor, StoreReport, Turn};
 
 use super::machine::Machine;
 use super::run::Run;

@@ -1,7 +1,7 @@
 //! One run: the turns of all members and of the network between them.
 
-use quorate_server::logic::replica::Capture;
-use quorate_server::member::runtime::handle::Handle;
+use quorate_logic::replica::Capture;
+use quorate_member::runtime::handle::Handle;
 
 use super::administrator::Administrator;
 use super::copies::{Copies, ask_witness};

@@ -3,7 +3,7 @@
 //!
 //! All invariants of the [cluster scenario](super) hold throughout, and at most a minority may ever shed clients.
 
-use quorate_server::logic::replica::{DiskReport, LogLimits};
+use quorate_logic::replica::{DiskReport, LogLimits};
 
 use super::machine::Machine;
 use super::run::{Run, position};

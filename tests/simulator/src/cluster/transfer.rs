@@ -5,12 +5,12 @@
 
 use std::fmt::Display;
 
-use quorate_server::logic::mvcc::read::ReadError;
-use quorate_server::logic::replica::{Capture, Event};
-use quorate_server::member::peer::{self, StateStorage};
-use quorate_server::member::runtime::handle::{Handle, RequestError};
-use quorate_server::storage::data_dir::DataDir;
-use quorate_server::storage::state::{
+use quorate_logic::mvcc::read::ReadError;
+use quorate_logic::replica::{Capture, Event};
+use quorate_member::peer::{self, StateStorage};
+use quorate_member::runtime::handle::{Handle, RequestError};
+use quorate_storage::data_dir::DataDir;
+use quorate_storage::state::{
     ReceiveError, SentForms, SentPart, SentRow, StateReceiver, StateSource,
 };
 

@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_logic::consensus::Message;
 use quorate_proto::etcdserverpb as pb;
 use quorate_seeds::Rng;
-use quorate_server::logic::consensus::Message;
 
 const LEASE_ID: i64 = 7;
 const COMMAND_BYTES: usize = 100;

@@ -12,9 +12,9 @@
 mod mistakes;
 mod world;
 
+use quorate_logic::replica::DivergenceCheck;
+use quorate_logic::state_machine::internal;
 use quorate_seeds::Rng;
-use quorate_server::logic::replica::DivergenceCheck;
-use quorate_server::logic::state_machine::internal;
 
 use self::mistakes::Mistake;
 use self::world::World;

@@ -7,15 +7,15 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_seeds::Rng;
-use quorate_server::logic::mvcc::read::HashResult;
-use quorate_server::logic::replica::{
+use quorate_logic::mvcc::read::HashResult;
+use quorate_logic::replica::{
     AutoCompaction, Capture, CopyCheck, DivergenceCheck, Event, Fatal, LogLimits,
 };
-use quorate_server::member::peer::{self, StateStorage};
-use quorate_server::member::runtime::RunError;
-use quorate_server::member::runtime::handle::{Answer, Handle, RequestError};
-use quorate_server::storage::state::{SentForms, StateSource};
+use quorate_member::peer::{self, StateStorage};
+use quorate_member::runtime::RunError;
+use quorate_member::runtime::handle::{Answer, Handle, RequestError};
+use quorate_seeds::Rng;
+use quorate_storage::state::{SentForms, StateSource};
 
 use super::mistakes::{self, Mistake};
 use crate::clients::tasks::{Pending, Tasks};

@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_server::storage::free_space::FreeSpace;
-use quorate_server::storage::fs::OpenMode;
+use quorate_storage::free_space::FreeSpace;
+use quorate_storage::fs::OpenMode;
 
 use super::content::{Content, Loss, PAGE_BYTES};
 use super::damage::{Damage, Pages};

@@ -15,7 +15,7 @@
 //! ```
 //! use std::path::Path;
 //!
-//! use quorate_server::storage::fs::{FileSystem, OpenMode};
+//! use quorate_storage::fs::{FileSystem, OpenMode};
 //! use quorate_simulator::fs::SimFs;
 //!
 //! let disk = SimFs::new(1);
@@ -48,8 +48,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_server::storage::free_space::FreeSpace;
-use quorate_server::storage::fs::{File, FileSystem, OpenMode, SharedFs};
+use quorate_storage::free_space::FreeSpace;
+use quorate_storage::fs::{File, FileSystem, OpenMode, SharedFs};
 
 use disk::{Disk, FileHandle};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use quorate_server::storage::fs::{File, FileSystem, OpenMode};
+use quorate_storage::fs::{File, FileSystem, OpenMode};
 
 use super::*;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_server::logic::consensus::ConfState;
-use quorate_server::logic::state_machine::{Alarm, Member};
+use quorate_logic::consensus::ConfState;
+use quorate_logic::state_machine::{Alarm, Member};
 
 use super::Violation;
 use crate::history::Revisions;

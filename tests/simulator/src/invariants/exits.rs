@@ -15,9 +15,9 @@
 
 use std::path::Path;
 
-use quorate_server::member::runtime::RunError;
-use quorate_server::storage::data_dir::exit;
-use quorate_server::storage::recovery::RecoverError;
+use quorate_member::runtime::RunError;
+use quorate_storage::data_dir::exit;
+use quorate_storage::recovery::RecoverError;
 
 use super::Violation;
 use crate::fs::{DiskFault, InjectedFault, OpKind, eio, emfile, enospc, gone};

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use quorate_server::logic::mvcc::Sizes;
-use quorate_server::storage::recovery::Report;
+use quorate_logic::mvcc::Sizes;
+use quorate_storage::recovery::Report;
 
 use super::Violation;
 use super::exits::DiskFaults;

@@ -1,8 +1,8 @@
 //! Reads everything that a running member holds, without its API.
 
 use prost::Message as _;
+use quorate_logic::mvcc::Revision;
 use quorate_proto::mvccpb::KeyValue;
-use quorate_server::logic::mvcc::Revision;
 
 use super::RunningMember;
 use crate::history::{StoredRow, StoredState};

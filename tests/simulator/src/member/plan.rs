@@ -1,6 +1,6 @@
 //! The settings of a simulated member: all sizes are small, so that few requests reach every mechanism.
 
-use quorate_server::logic::replica::{
+use quorate_logic::replica::{
     AutoCompaction, CompactWhenFull, DivergenceCheck, FlushGrowth, FlushLimits, LogLimits,
     SpaceLimits,
 };

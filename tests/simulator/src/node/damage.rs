@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use quorate_server::member::runtime::repair::{DonorSearch, End, Marker, Monitor, Start};
-use quorate_server::storage::data_dir::exit;
-use quorate_server::storage::recovery::{Progress, Recovered};
+use quorate_member::runtime::repair::{DonorSearch, End, Marker, Monitor, Start};
+use quorate_storage::data_dir::exit;
+use quorate_storage::recovery::{Progress, Recovered};
 
 use super::Node;
 use super::faults::ProcessEnd;

@@ -5,11 +5,11 @@
 pub(crate) mod damage;
 pub(crate) mod faults;
 
-use quorate_server::logic::mvcc::read::PIN_MS_MAX;
-use quorate_server::logic::replica::Fatal;
-use quorate_server::member::runtime::RunError;
-use quorate_server::member::runtime::repair::{End, Monitor};
-use quorate_server::storage::flusher::Step;
+use quorate_logic::mvcc::read::PIN_MS_MAX;
+use quorate_logic::replica::Fatal;
+use quorate_member::runtime::RunError;
+use quorate_member::runtime::repair::{End, Monitor};
+use quorate_storage::flusher::Step;
 
 use self::damage::StoreFacts;
 use self::faults::{Faults, ProcessEnd};

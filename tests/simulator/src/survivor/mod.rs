@@ -11,7 +11,7 @@
 
 mod world;
 
-use quorate_server::logic::replica::{PeerData, Stamp};
+use quorate_logic::replica::{PeerData, Stamp};
 
 use self::world::{Boot, Cut, World};
 use super::invariants::Violation;

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_proto::etcdserverpb::{InternalRaftRequest, PutRequest};
-use quorate_proto::targets::RESTORED_REVISIONS;
-use quorate_server::logic::replica::{
+use quorate_logic::replica::{
     AutoCompaction, Event, LeaveRequest, LogLimits, PeerData, PeerRound, PeerState, Stamp,
     SurvivorProcess, SurvivorWait, Verdict, rejoin_patience,
 };
-use quorate_server::member::runtime::handle::RequestError;
-use quorate_server::storage::data_dir::DataDir;
-use quorate_server::storage::wal::Wal;
+use quorate_member::runtime::handle::RequestError;
+use quorate_proto::etcdserverpb::{InternalRaftRequest, PutRequest};
+use quorate_proto::targets::RESTORED_REVISIONS;
+use quorate_storage::data_dir::DataDir;
+use quorate_storage::wal::Wal;
 
 use crate::clients::tasks::Pending;
 use crate::fs::{DiskFault, SimFs};

@@ -11,12 +11,12 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 
+use quorate_member::api::InProcess;
+use quorate_member::runtime::handle::Handle;
 use quorate_proto::authpb::{Permission, permission};
 use quorate_proto::etcdserverpb::auth_server::Auth as _;
 use quorate_proto::etcdserverpb::kv_server::Kv as _;
 use quorate_proto::etcdserverpb::*;
-use quorate_server::member::api::InProcess;
-use quorate_server::member::runtime::handle::Handle;
 use tonic::{Code, Status};
 
 use crate::clients::tasks::Pending;

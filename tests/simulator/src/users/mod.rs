@@ -8,8 +8,8 @@ pub(crate) mod clients;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
-use quorate_server::logic::replica::{AutoCompaction, Event, LogLimits};
-use quorate_server::storage::data_dir::USERS_LEVEL;
+use quorate_logic::replica::{AutoCompaction, Event, LogLimits};
+use quorate_storage::data_dir::USERS_LEVEL;
 
 use self::clients::World;
 use super::clients::tasks::Pending;

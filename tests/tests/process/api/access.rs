@@ -7,10 +7,10 @@ use prost::Message as _;
 use quorate_harness::login::{Login, password, verdict};
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::{Program, START_DEADLINE, Server};
+use quorate_member::api::METHODS;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::v3electionpb::LeaderKey;
-use quorate_server::member::api::METHODS;
 
 use crate::{Outcome, quorate};
 

@@ -261,10 +261,7 @@ fn misspelled_endpoints_variable_is_refused() -> Outcome {
 fn get_prints_yaml_and_hides_secrets() -> Outcome {
     let server = Server::start(&quorate())?;
     let client = quorate_harness::blocking::Client::open(&server.url())?;
-    client.put(
-        "a b",
-        include_bytes!("../../../../server/src/tools/manifest/samples/secret").to_vec(),
-    )?;
+    client.put("a b", include_bytes!("../../../../server/src/yaml/samples/secret").to_vec())?;
     client.put("plain", b"\x1b\n".to_vec())?;
     let tool = Tool { path: quorate().path, endpoints: server.url() };
     let get = |flags: &[&str]| tool.run(&[&["ctl", "get", "--prefix", ""], flags].concat(), "");

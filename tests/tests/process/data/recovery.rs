@@ -7,28 +7,26 @@ use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
-use quorate_proto::etcdserverpb::{InternalRaftRequest, LeaseGrantRequest};
-use quorate_server::logic::consensus::{self, Entry, EntryKind};
-use quorate_server::logic::mvcc::{Limits, RowsError};
-use quorate_server::logic::replica::{
+use quorate_logic::consensus::{self, Entry, EntryKind};
+use quorate_logic::mvcc::{Limits, RowsError};
+use quorate_logic::replica::{
     self, AutoCompaction, FlushGrowth, FlushLimits, LeaseConfig, MembershipConfig,
 };
-use quorate_server::logic::state_machine::{ConfChange, ConfChangeKind, FlushBatch, Member};
-use quorate_server::member::peer::Peers;
-use quorate_server::member::runtime::handle::Handle;
-use quorate_server::member::runtime::{
+use quorate_logic::state_machine::{ConfChange, ConfChangeKind, FlushBatch, Member};
+use quorate_member::peer::Peers;
+use quorate_member::runtime::handle::Handle;
+use quorate_member::runtime::{
     Assembled, BackgroundWork, Connections, Options, Owner, RunError, SegmentJob, assemble, start,
 };
-use quorate_server::storage::data_dir::{DataDir, MadeWith};
-use quorate_server::storage::recovery::{
+use quorate_member::telemetry::Metrics;
+use quorate_proto::etcdserverpb::{InternalRaftRequest, LeaseGrantRequest};
+use quorate_simulator::fs::{DiskFault, SimFs};
+use quorate_storage::data_dir::{DataDir, MadeWith};
+use quorate_storage::recovery::{
     Progress, RecoverError, Recovered, Report, Setup, Survival, recover,
 };
-use quorate_server::storage::state::{
-    Identity, Rewrite, RewriteProgress, StateStore, StoreOptions,
-};
-use quorate_server::storage::wal::WalOptions;
-use quorate_server::telemetry::Metrics;
-use quorate_simulator::fs::{DiskFault, SimFs};
+use quorate_storage::state::{Identity, Rewrite, RewriteProgress, StateStore, StoreOptions};
+use quorate_storage::wal::WalOptions;
 
 /// Power cuts after each operation. Each loses another part of the data that was not synced.
 const POWER_CUTS: u64 = 6;

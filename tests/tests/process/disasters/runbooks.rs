@@ -11,8 +11,8 @@ use quorate_harness::process::different::{restore, save};
 use quorate_harness::process::tls::TlsFiles;
 use quorate_harness::process::{Ports, Server};
 use quorate_harness::release::{copy, run};
+use quorate_member::config::{Url, added_member_id};
 use quorate_proto::etcdserverpb as pb;
-use quorate_server::config::{Url, added_member_id};
 
 use crate::cluster::membership::{add, members_of};
 use crate::{Outcome, etcd, on_both, quorate, runtime};

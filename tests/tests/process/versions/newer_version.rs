@@ -5,10 +5,10 @@ use std::sync::Arc;
 use anyhow::ensure;
 use bytes::Bytes;
 use quorate_harness::process::{STOP_DEADLINE, Server};
-use quorate_server::logic::consensus::{Entry, EntryKind, HardState};
-use quorate_server::logic::state_machine::{ConfChange, ConfChangeKind, Member};
-use quorate_server::storage::os_fs::OsFs;
-use quorate_server::storage::wal::{Wal, WalOptions};
+use quorate_logic::consensus::{Entry, EntryKind, HardState};
+use quorate_logic::state_machine::{ConfChange, ConfChangeKind, Member};
+use quorate_storage::os_fs::OsFs;
+use quorate_storage::wal::{Wal, WalOptions};
 use redb::{Database, TableDefinition};
 
 use crate::{Outcome, quorate};

@@ -6,13 +6,13 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 
 use clap::Args;
+use quorate_logic::usage;
 use quorate_proto::insightpb::UsageRequest;
 
 use super::failure::Failure;
 use super::flags::ArgForms as _;
 use super::output::Output;
-use crate::logic::usage;
-use crate::tools::client::usage::Usage;
+use crate::client::usage::Usage;
 
 /// The choice of keys, and the size of the report.
 #[derive(Args)]

@@ -1,13 +1,13 @@
 //! Prints a [`Usage`]. Names come last in each line, so no key can shift a column. They are always escaped.
 
+use quorate_base::text::{counted, escaped, grouped, percent, size};
+use quorate_logic::usage::{size_bytes, without};
 use quorate_proto::insightpb::{KeyUsage, PrefixUsage, UsageTotals};
 
 use crate::cli::common::encode::Json;
 use crate::cli::common::output::{self, Format, Reply, Text};
 use crate::cli::common::terminal;
-use crate::logic::usage::{size_bytes, without};
-use crate::text::{counted, escaped, grouped, percent, size};
-use crate::tools::client::usage::{Source, StoreStatus, Usage};
+use crate::client::usage::{Source, StoreStatus, Usage};
 
 /// The text leaves out the rest of a longer name.
 const NAME_BYTES_MAX: usize = 120;
@@ -342,7 +342,7 @@ fn name(bytes: &[u8], hex: bool) -> String {
     if hex {
         shown.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>() + cut
     } else {
-        crate::text::key(shown) + cut
+        quorate_base::text::key(shown) + cut
     }
 }
 

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use quorate_base::text::{self, counted, percent, size};
 use quorate_proto::shell::shell_word;
 
 use super::source::SourceFlags;
 use crate::cli::common::failure::{Failure, say};
 use crate::cli::ctl::options::Options;
-use crate::text::{self, counted, percent, size};
-use crate::tools::client::FailoverClient;
-use crate::tools::undo::{
+use crate::client::FailoverClient;
+use crate::undo::{
     Advice, EarlyCompaction, Plan, Refusal, Selection, Step, WATCH_TIME, Watched, Written,
 };
 

@@ -1,4 +1,4 @@
-//! `revert`: puts keys back to an earlier state. [`crate::tools::undo`] plans and writes, and this command prints.
+//! `revert`: puts keys back to an earlier state. [`crate::undo`] plans and writes, and this command prints.
 
 pub(super) mod advice;
 pub(super) mod report;
@@ -10,6 +10,8 @@ use std::os::unix::ffi::OsStringExt as _;
 
 use bytes::Bytes;
 use clap::Args;
+use quorate_backup::archive::{Target, time_text};
+use quorate_base::text::time_ms;
 use quorate_proto::input::is_age;
 
 use self::advice::Advisor;
@@ -19,9 +21,7 @@ use super::client::Client;
 use crate::cli::common::failure::{Failure, say};
 use crate::cli::common::flags::{ArgForms as _, CommandForms as _, Sourced, WithSource};
 use crate::cli::common::output::Output;
-use crate::text::time_ms;
-use crate::tools::backup::archive::{Target, time_text};
-use crate::tools::undo::{
+use crate::undo::{
     Change, DENIED, EarlyCompaction, Obstacle, Plan, Revert, RevertRequest, Selection, Spool,
     Writer,
 };

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::cli::common::encode::{Json, quote};
 use crate::cli::common::failure::Failure;
 use crate::cli::common::output::{Format, Output, Reply, Text};
-use crate::tools::undo::{Change, Obstacle};
+use crate::undo::{Change, Obstacle};
 
 pub(in crate::cli::ctl) const FORMATS: &[Format] = &[Format::Simple, Format::Json];
 
@@ -80,7 +80,9 @@ pub(in crate::cli::ctl) struct Note<'a> {
 impl Note<'_> {
     pub(super) fn line(&self, hex: bool) -> String {
         match self.key {
-            Some(key) => format!("warning {}: {}", key_text(key, hex, crate::text::key), self.text),
+            Some(key) => {
+                format!("warning {}: {}", key_text(key, hex, quorate_base::text::key), self.text)
+            }
             None => self.text.to_owned(),
         }
     }

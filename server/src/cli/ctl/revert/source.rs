@@ -4,16 +4,16 @@ use std::ffi::OsStr;
 
 use clap::Args;
 use clap::builder::StringValueParser;
+use quorate_backup::archive::{Archive, Snapshot, TimelineId};
+use quorate_backup::commands::error::SnapshotError;
+use quorate_backup::location::Location;
 use quorate_proto::jobs::Fault;
 
 use crate::cli::common::failure::Failure;
 use crate::cli::common::flags::{ArgForms as _, Sourced, WithSource, hex_id, shell_flag};
 use crate::cli::snapshot;
 use crate::cli::snapshot::keys::{self, KeyFile};
-use crate::tools::backup::archive::{Archive, Snapshot, TimelineId};
-use crate::tools::backup::commands::error::SnapshotError;
-use crate::tools::backup::location::Location;
-use crate::tools::undo::{Backup, DEFAULT_ROOT, UndoError};
+use crate::undo::{Backup, DEFAULT_ROOT, UndoError};
 
 #[derive(Args)]
 #[group(skip)]

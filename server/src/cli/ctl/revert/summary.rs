@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_base::text::{self, counted};
 
 use super::report::{Line, Note};
 use crate::cli::common::failure::Failure;
 use crate::cli::common::output::{Format, Output};
-use crate::text::{self, counted};
 
 #[derive(Clone, Copy)]
 pub(in crate::cli::ctl) struct Brevity {

@@ -12,6 +12,8 @@ use std::io::{IsTerminal as _, stdout};
 use std::time::Duration;
 
 use clap::Args;
+use quorate_member::config::{self, duration};
+use quorate_member::load::{Measure, WINDOW_SECONDS_MAX};
 use tokio::time::{Instant, sleep_until};
 
 use self::report::Report;
@@ -22,9 +24,7 @@ use crate::cli::common::failure::Failure;
 use crate::cli::common::flags::{self, ArgForms as _};
 use crate::cli::common::output::{self, Format, Reply, Text};
 use crate::cli::common::terminal;
-use crate::config::{self, duration};
-use crate::member::load::{Measure, WINDOW_SECONDS_MAX};
-use crate::tools::client::load::{ClusterLoad, LoadReader, ORDERS};
+use crate::client::load::{ClusterLoad, LoadReader, ORDERS};
 
 /// A shorter interval would make `top` itself a source of load.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);

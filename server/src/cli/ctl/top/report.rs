@@ -1,9 +1,10 @@
 //! The rows of `top` in their order, and their form as JSON.
 
+use quorate_base::text::escaped;
+use quorate_member::load::{ClientName, Counts, Dimension, Measure, Row, Tree, rank};
+
 use crate::cli::common::encode::Json;
-use crate::member::load::{ClientName, Counts, Dimension, Measure, Row, Tree, rank};
-use crate::text::escaped;
-use crate::tools::client::load::{Absence, ClusterLoad, MemberLoad, WindowLoad};
+use crate::client::load::{Absence, ClusterLoad, MemberLoad, WindowLoad};
 
 pub(in crate::cli) struct Report<'a> {
     pub(super) load: &'a ClusterLoad,

@@ -4,12 +4,13 @@
 
 use std::time::Duration;
 
+use quorate_base::text::{escaped, key, quote};
+use quorate_member::load::{ClientName, Counts, Dimension, Measure};
+
 use super::report::{RankedTree, RankedWindow, Report};
 use crate::cli::common::terminal;
-use crate::member::load::{ClientName, Counts, Dimension, Measure};
-use crate::text::{escaped, key, quote};
-use crate::tools::client::CallError;
-use crate::tools::client::load::{ClusterLoad, ESTIMATE, cell};
+use crate::client::CallError;
+use crate::client::load::{ClusterLoad, ESTIMATE, cell};
 
 /// The width of each column of numbers, in the order of [`Measure::ALL`].
 const WIDTHS: [usize; 7] = [6, 7, 7, 5, 7, 6, 5];
@@ -286,10 +287,11 @@ fn shortened(text: &str, width: usize) -> String {
 
 #[cfg(test)]
 mod tests {
+    use quorate_member::load::{Batch, Name};
+
     use super::*;
     use crate::cli::common::output::Reply as _;
-    use crate::member::load::{Batch, Name};
-    use crate::tools::client::load::{Absence, MemberLoad, WindowLoad};
+    use crate::client::load::{Absence, MemberLoad, WindowLoad};
 
     /// Returns a load in which the key `rare` has lost its row once.
     fn load(text: &str) -> ClusterLoad {

@@ -7,7 +7,7 @@ use futures_util::{StreamExt as _, stream};
 use quorate_proto::mvccpb::Event;
 use quorate_proto::mvccpb::event::EventType;
 
-use crate::tools::client::Member;
+use crate::client::Member;
 
 /// The cache is emptied at this size or age.
 const KEYS_MAX: usize = 10_000;

@@ -16,6 +16,12 @@ use clap::Args;
 use futures_util::future::{FusedFuture as _, LocalBoxFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use quorate_backup::archive::{Archive, ArchiveError, now_ms, random, survey};
+use quorate_backup::archiver::{Action, Archiver, Event, Moment, Part};
+use quorate_backup::commands::error::{SnapshotError, archive_failed, failed};
+use quorate_backup::commands::snapshots::archive_at;
+use quorate_member::config;
+use quorate_member::telemetry::{self, LogConfig, LogDialect, LogFormat, LogOutput};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -25,13 +31,7 @@ use self::records::Records;
 use self::source::{Reader, Source};
 use self::status::Faults;
 use super::invocation::{ConnectionFlags, DIRECTORY_HELP, Invocation};
-use crate::config;
-use crate::telemetry::{self, LogConfig, LogDialect, LogFormat, LogOutput};
-use crate::tools::backup::archive::{Archive, ArchiveError, now_ms, random, survey};
-use crate::tools::backup::archiver::{Action, Archiver, Event, Moment, Part};
-use crate::tools::backup::commands::error::{SnapshotError, archive_failed, failed};
-use crate::tools::backup::commands::snapshots::archive_at;
-use crate::tools::client::{Credentials, split_endpoints};
+use crate::client::{Credentials, split_endpoints};
 
 /// Together with [`records::DELAY_MAX`], shorter than the 30 s between SIGTERM and SIGKILL in Kubernetes.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);

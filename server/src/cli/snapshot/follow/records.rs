@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
+use quorate_backup::archive::{Archive, ArchiveError};
+use quorate_backup::commands::lineage::record_lineage;
+use quorate_backup::location::Location;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::cli::snapshot::plaintext::Guard;
 use crate::cli::snapshot::terminal::Terminal;
-use crate::tools::backup::archive::{Archive, ArchiveError};
-use crate::tools::backup::commands::lineage::record_lineage;
-use crate::tools::backup::location::Location;
 
 /// The longest time by which the records delay a connection or the exit.
 pub(super) const DELAY_MAX: Duration = Duration::from_secs(4);

@@ -5,6 +5,13 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_backup::archive::{
+    ArchiveError, Changes, Ends, Opening, Reason, Snapshot, time_text, users_version,
+};
+use quorate_backup::archiver::{Check, Event, Failure, PAUSE_MS_MAX, Part};
+use quorate_backup::commands::error::{archive_fault, location_fault};
+use quorate_backup::location::LocalFile;
+use quorate_logic::mvcc::stored::Numbers;
 use quorate_proto::jobs::Fault;
 use quorate_proto::mvccpb::event::EventType;
 use quorate_transport::Connector;
@@ -13,14 +20,7 @@ use tokio::time::{sleep, timeout};
 use super::leases::Leases;
 use super::records::Records;
 use super::status::Faults;
-use crate::logic::mvcc::stored::Numbers;
-use crate::tools::backup::archive::{
-    ArchiveError, Changes, Ends, Opening, Reason, Snapshot, time_text, users_version,
-};
-use crate::tools::backup::archiver::{Check, Event, Failure, PAUSE_MS_MAX, Part};
-use crate::tools::backup::commands::error::{archive_fault, location_fault};
-use crate::tools::backup::location::LocalFile;
-use crate::tools::client::{CALL_TIMEOUT, Credentials, Member, TransferEvent, Watch};
+use crate::client::{CALL_TIMEOUT, Credentials, Member, TransferEvent, Watch};
 
 /// A member reads all rows before it sends the first byte of a snapshot.
 const SILENCE_MAX: Duration = Duration::from_secs(10 * 60);

@@ -6,15 +6,15 @@ use std::collections::BTreeMap;
 use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode, Uri};
 use prometheus::{Gauge, IntCounter, Registry, TextEncoder};
+use quorate_backup::archive::{ArchiveError, Range};
+use quorate_backup::archiver::{Archiver, Counters, Moment, Part, Status};
+use quorate_backup::commands::error::archive_fault;
+use quorate_member::telemetry::TEXT_FORMAT;
 use quorate_proto::jobs::Fault;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::Clocks;
-use crate::telemetry::TEXT_FORMAT;
-use crate::tools::backup::archive::{ArchiveError, Range};
-use crate::tools::backup::archiver::{Archiver, Counters, Moment, Part, Status};
-use crate::tools::backup::commands::error::archive_fault;
 
 const RANGES_MAX: usize = 20;
 

@@ -15,11 +15,9 @@ mod stream;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{Buf, Bytes};
-use quorate_server::logic::mvcc::read::{PIN_MS_MAX, ReadError};
-use quorate_server::logic::mvcc::{KeyRange, Revision, RowsError, ScanBounds};
-use quorate_server::logic::watch::{
-    Filter, Hub, Interest, LargeRevision, Piece, Pulled, Responses,
-};
+use quorate_logic::mvcc::read::{PIN_MS_MAX, ReadError};
+use quorate_logic::mvcc::{KeyRange, Revision, RowsError, ScanBounds};
+use quorate_logic::watch::{Filter, Hub, Interest, LargeRevision, Piece, Pulled, Responses};
 
 use self::stream::{CLIENT_IDS_FROM, HEAD, MemberState, Stream, Watcher};
 use super::tasks::WakeFlag;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
 use prost::Message as _;
+use quorate_logic::mvcc::read::PIN_MS_MAX;
+use quorate_logic::watch::{Head, LargeRevision, PREFIX_LEN, Scan, StreamId};
 use quorate_proto::etcdserverpb::WatchResponse;
 use quorate_proto::mvccpb;
-use quorate_server::logic::mvcc::read::PIN_MS_MAX;
-use quorate_server::logic::watch::{Head, LargeRevision, PREFIX_LEN, Scan, StreamId};
 
 use crate::clients::tasks::WakeFlag;
 use crate::history::Revisions;

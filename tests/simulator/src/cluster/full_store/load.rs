@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_logic::mvcc::read::History;
 use quorate_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use quorate_seeds::Rng;
-use quorate_server::logic::mvcc::read::History;
 
 use crate::clients::traffic::Traffic;
 use crate::cluster::machine::Machine;

@@ -17,8 +17,8 @@ mod promise;
 mod quota;
 mod situations;
 
+use quorate_logic::replica::AutoCompaction;
 use quorate_seeds::Rng;
-use quorate_server::logic::replica::AutoCompaction;
 
 use self::load::{Kind, Load, ballast_deletion};
 use self::promise::{Promise, Settings};

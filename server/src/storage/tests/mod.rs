@@ -1,3 +1,0 @@
-//! Helpers for tests that access the disk.
-
-pub(crate) mod test_fs;
