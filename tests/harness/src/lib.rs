@@ -8,8 +8,6 @@ pub mod blocking;
 pub mod bucket;
 /// A collector of traces.
 pub mod collector;
-/// Benchmarks against etcd.
-pub mod compare;
 /// Recorded transcripts of the API.
 pub mod conformance;
 /// Random requests to Quorate and etcd at the same time.
@@ -25,3 +23,4 @@ pub mod release;
 pub mod tapped;
 /// The command-line clients.
 pub mod tool;
+pub mod wait;

@@ -17,9 +17,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 use tempfile::TempDir;
 
@@ -35,6 +35,7 @@ pub mod links;
 pub mod locate;
 mod ports;
 pub mod shape;
+pub mod strace;
 pub mod tls;
 mod tracer;
 pub mod usage;
@@ -42,6 +43,7 @@ pub mod usage;
 use self::ports::free_port;
 pub use self::tracer::{HungDisk, SlowDisk};
 use self::usage::Usage;
+use crate::wait::poll;
 
 /// The longest time until a started server is healthy. A member with a million keys needs a few seconds.
 pub const START_DEADLINE: Duration = Duration::from_secs(180);
@@ -249,35 +251,45 @@ impl Server {
 
     /// Polls `/health` until the server is healthy. Fails at once if the process ends.
     pub fn wait_healthy(&mut self, within: Duration) -> anyhow::Result<()> {
-        let deadline = Instant::now() + within;
-        loop {
-            let health = self.get_within("/health", HEALTH_TIMEOUT);
-            if health.is_ok_and(|(status, body)| status == 200 && body.contains("\"true\"")) {
-                return Ok(());
-            }
-            self.check_running()?;
-            if Instant::now() > deadline {
-                bail!("{} is not healthy after {within:?}:\n{}", self.name(), self.log_tail());
-            }
-            std::thread::sleep(POLL);
-        }
+        let is_healthy = self.poll(within, POLL, |server| {
+            let health = server.get_within("/health", HEALTH_TIMEOUT);
+            Ok(health.is_ok_and(|(status, body)| status == 200 && body.contains("\"true\"")))
+        })?;
+        ensure!(
+            is_healthy,
+            "{} is not healthy after {within:?}:\n{}",
+            self.name(),
+            self.log_tail()
+        );
+        Ok(())
     }
 
     /// Waits until the log has this text. Fails at once if the process ends.
     pub fn wait_log(&mut self, text: &str, within: Duration) -> anyhow::Result<()> {
-        let deadline = Instant::now() + within;
-        while !self.log().contains(text) {
-            self.check_running()?;
-            if Instant::now() > deadline {
-                bail!(
-                    "{} has not logged {text:?} after {within:?}:\n{}",
-                    self.name(),
-                    self.log_tail()
-                );
-            }
-            std::thread::sleep(POLL);
-        }
+        let has_logged = self.poll(within, POLL, |server| Ok(server.log().contains(text)))?;
+        ensure!(
+            has_logged,
+            "{} has not logged {text:?} after {within:?}:\n{}",
+            self.name(),
+            self.log_tail()
+        );
         Ok(())
+    }
+
+    /// As [`poll`], but fails at once if the process exits before `holds` is true.
+    pub fn poll(
+        &mut self,
+        within: Duration,
+        pause: Duration,
+        mut holds: impl FnMut(&Self) -> anyhow::Result<bool>,
+    ) -> anyhow::Result<bool> {
+        poll(within, pause, || {
+            let has_held = holds(self)?;
+            if !has_held {
+                self.check_running()?;
+            }
+            Ok(has_held)
+        })
     }
 
     /// Returns an error if the process has ended.
@@ -409,7 +421,7 @@ impl Server {
     }
 
     /// Returns the file with the keys and their history.
-    pub(crate) fn state_path(&self) -> PathBuf {
+    pub fn state_path(&self) -> PathBuf {
         self.data_dir.join(match self.kind() {
             Kind::Etcd => "member/snap/db",
             Kind::Quorate => "member/state.redb",
@@ -487,16 +499,8 @@ fn spawn(program: &Program, data_dir: &Path, ports: Ports, log: &Path) -> anyhow
 
 /// Waits for the end of a process. Returns `None` if it still runs after `within`.
 pub fn wait_until(child: &mut Child, within: Duration) -> anyhow::Result<Option<ExitStatus>> {
-    let deadline = Instant::now() + within;
-    loop {
-        if let Some(status) = child.try_wait()? {
-            return Ok(Some(status));
-        }
-        if Instant::now() > deadline {
-            return Ok(None);
-        }
-        std::thread::sleep(POLL);
-    }
+    poll(within, POLL, || Ok(child.try_wait()?.is_some()))?;
+    Ok(child.try_wait()?)
 }
 
 /// The exit code of a command, and what it printed.

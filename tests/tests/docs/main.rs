@@ -1,5 +1,7 @@
 //! Checks the manual against the repository. With `UPDATE_DOCS=1`, the test rewrites the generated pages.
 
+#[path = "../../bench/compare/src/page/chart.rs"]
+mod chart;
 mod commands;
 mod concepts;
 mod generated;
@@ -9,7 +11,6 @@ mod released;
 
 use std::process::Command;
 
-use quorate_harness::compare::page::{README_HEADING, chart};
 use serde_json::Value;
 
 use commands::Reference;
@@ -68,7 +69,10 @@ fn labels_page_matches_the_keys() {
 #[test]
 fn chart_matches_the_benchmarks() {
     let readme = read("README.md");
-    assert_content("docs/benchmarks.svg", &chart::bars(&chart::ratios(&readme, README_HEADING)));
+    assert_content(
+        "docs/benchmarks.svg",
+        &chart::bars(&chart::ratios(&readme, chart::README_HEADING)),
+    );
 }
 
 #[test]
@@ -133,7 +137,7 @@ fn client_settings_come_from_the_examples() {
 #[test]
 fn readme_quotes_the_benchmarks() {
     let (readme, benchmarks) = (read("README.md"), read("docs/benchmarks.md"));
-    let quoted = chart::ratios(&readme, README_HEADING);
+    let quoted = chart::ratios(&readme, chart::README_HEADING);
     assert!(!quoted.is_empty());
     for (label, ratio) in quoted {
         let start = format!("| {label} |");

@@ -1,11 +1,12 @@
 //! `quorate ctl` beside the real `etcdctl` on the same server: standard output and exit code are equal.
 
 use std::os::unix::fs::symlink;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use quorate_harness::process::{START_DEADLINE, Server, locate};
 use quorate_harness::tool::{Ended, Tool};
+use quorate_harness::wait::poll;
 
 use super::{Outcome, etcd, on_both, quorate};
 
@@ -285,12 +286,11 @@ fn ctl_handles_leases_as_etcdctl() -> Outcome {
 fn ctl_maintains_members_as_etcdctl() -> Outcome {
     with_tools(|tools| {
         // etcd sets the version of its storage some time after its start, which may be between two commands.
-        let deadline = Instant::now() + START_DEADLINE;
         let status = || tools[0].run(&["endpoint", "status", "-w", "json"], "");
-        while !status()?.out.contains(super::STORAGE_VERSION) {
-            ensure!(Instant::now() < deadline, "the server has not upgraded its storage");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let is_in_time = poll(START_DEADLINE, Duration::from_millis(50), || {
+            Ok(status()?.out.contains(super::STORAGE_VERSION))
+        })?;
+        ensure!(is_in_time, "the server has not upgraded its storage");
         let list = tools[0].run(&["member", "list"], "")?.out;
         let id = list.split(',').next().context("an ID")?;
         let script = "= member list

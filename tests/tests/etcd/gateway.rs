@@ -3,13 +3,14 @@
 use std::collections::HashMap;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorate_harness::blocking::succeed;
 use quorate_harness::process::tls::{self, CA, TlsFiles};
 use quorate_harness::process::{Program, START_DEADLINE, Server, locate};
+use quorate_harness::wait::poll;
 use serde_json::{Value, json};
 
 use super::{Outcome, STORAGE_VERSION, etcd, on_both, quorate};
@@ -73,11 +74,10 @@ impl<'a> Curl<'a> {
 
     /// etcd sets the version of its storage shortly after its start.
     fn await_storage_version(&self) -> Outcome {
-        let deadline = Instant::now() + START_DEADLINE;
-        while !self.post("/v3/maintenance/status", "")?.lines.concat().contains(STORAGE_VERSION) {
-            ensure!(Instant::now() < deadline, "etcd has not upgraded its storage");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let is_in_time = poll(START_DEADLINE, Duration::from_millis(50), || {
+            Ok(self.post("/v3/maintenance/status", "")?.lines.concat().contains(STORAGE_VERSION))
+        })?;
+        ensure!(is_in_time, "etcd has not upgraded its storage");
         Ok(())
     }
 }

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
 use quorate_harness::login::{Login, verdict};
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::{Ended, Ports, Program, Server, run_to_end};
+use quorate_harness::wait::eventually;
 use quorate_proto::etcdserverpb as pb;
 
 use super::{Outcome, etcd, quorate};
@@ -39,17 +39,6 @@ pub(super) fn replace(members: &mut [Server], flags: &[&str]) -> Outcome {
         member.respawn_with(flags)?;
     }
     members.iter_mut().try_for_each(|member| member.wait_healthy(COMMAND_DEADLINE))
-}
-
-/// Repeats a request, because a busy machine can cause an election.
-pub(super) fn eventually<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let deadline = Instant::now() + COMMAND_DEADLINE;
-    loop {
-        match attempt() {
-            Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(10)),
-            result => return result,
-        }
-    }
 }
 
 /// Returns a kill after which the database has none of the writes from now on. The WAL has all of them.

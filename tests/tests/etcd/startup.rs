@@ -11,6 +11,7 @@ use quorate_harness::blocking::Client;
 use quorate_harness::load::connect;
 use quorate_harness::process::tls::{self, TlsFiles};
 use quorate_harness::process::{Ports, Program, START_DEADLINE, Server};
+use quorate_harness::wait::poll;
 use quorate_proto::etcdserverpb::MemberListRequest;
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use tempfile::TempDir;
@@ -284,11 +285,8 @@ fn discovered_members_are_ready_only_together() -> Outcome {
         a.notifications = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
         a.socket_name = format!("@{name}");
         a.spawn(program, &format!("{flags} --name a"))?;
-        let deadline = Instant::now() + START_DEADLINE;
-        while client.all(0)?.len() < 2 {
-            ensure!(Instant::now() < deadline, "{}", a.log());
-            std::thread::sleep(POLL);
-        }
+        let is_in_time = poll(START_DEADLINE, POLL, || Ok(client.all(0)?.len() >= 2))?;
+        ensure!(is_in_time, "{}", a.log());
         a.notifications.set_read_timeout(Some(POLL))?;
         ensure!(a.notifications.recv(&mut [0; 64]).is_err(), "ready without a cluster");
         b.start(program, &format!("{flags} --name b"))?;

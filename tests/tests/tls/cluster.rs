@@ -9,19 +9,20 @@ use quorate_harness::login::{Login, verdict};
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::tls::{self, CA, TlsFiles};
 use quorate_harness::process::{Ports, Program, Server};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::{MemberAddRequest, MemberUpdateRequest, TlsStatus};
 use quorate_transport::Certificate;
 
 use super::listeners::list_members;
-use super::{DEADLINE, Outcome, READY, assert_refused, eventually, quorate, runtime};
+use super::{DEADLINE, Outcome, READY, assert_refused, quorate, runtime};
 
 /// A busy test machine causes no election with this timeout. A stalled handshake lasts twice as long.
 const PATIENT: &str = "--election-timeout=5000";
 
 fn wait_peer_tls(cluster: &Cluster, holds: impl Fn(&TlsStatus) -> bool) -> Outcome {
     (0..3).try_for_each(|member| {
-        eventually("the member uses the new files", || {
+        until("the member uses the new files", || {
             let tls = cluster.status(member)?.peer_tls.context("no TLS status")?;
             Ok(holds(&tls) && tls.stale_connections == 0)
         })
@@ -32,7 +33,7 @@ fn wait_peer_tls(cluster: &Cluster, holds: impl Fn(&TlsStatus) -> bool) -> Outco
 fn disruptions(cluster: &Cluster) -> anyhow::Result<Vec<f64>> {
     let mut counts = Vec::new();
     for member in (0..3).map(|member| &cluster[member]) {
-        eventually("all are connected", || Ok(member.metric("etcd_network_active_peers")? == 2.0))?;
+        until("all are connected", || Ok(member.metric("etcd_network_active_peers")? == 2.0))?;
         counts.push(member.metric("etcd_network_disconnected_peers_total")?);
         counts.push(member.metric("quorate_raft_term")?);
     }
@@ -75,7 +76,7 @@ fn distrusted_peer_loses_both_connections() -> Outcome {
     disruptions(&cluster)?;
     own.write("peer-trusted-ca-file", &tls::new_ca().cert_pem)?;
     [0.0, 1.0, 1.0].into_iter().enumerate().try_for_each(|(member, peers)| {
-        eventually("the connections close", || {
+        until("the connections close", || {
             Ok(cluster[member].metric("etcd_network_active_peers")? == peers)
         })
     })
@@ -169,7 +170,7 @@ fn restart_with_schemes(
 
 fn update_peer_urls(cluster: &Cluster, ids: &[u64], scheme: &str) -> Outcome {
     ids.iter().enumerate().try_for_each(|(member, &id)| {
-        eventually("the URL is updated", || {
+        until("the URL is updated", || {
             let peer_ur_ls = vec![with_schemes(&cluster[member].peer_url(), &[scheme])];
             runtime()?.block_on(async {
                 let mut client = ClusterClient::new(connect(&cluster[2].url()).await?);
@@ -209,7 +210,7 @@ fn update_to_tls_is_refused_while_a_member_reports_that_it_cannot_dial_it() -> O
 
     // A silent member prevents no update.
     cluster.terminate(2)?;
-    eventually("the URL is updated", || update_scheme(&cluster, 1, 0, "https").map(|()| true))
+    until("the URL is updated", || update_scheme(&cluster, 1, 0, "https").map(|()| true))
 }
 
 #[test]
@@ -229,9 +230,7 @@ fn live_switch_loses_no_write() -> Outcome {
     let writers = RetryingWriters::start(&cluster.urls())?;
     let wait_plaintext = |cluster: &Cluster, count| {
         let gauge = "quorate_plaintext_connections{port=\"peer\"}";
-        (0..3).try_for_each(|member| {
-            eventually(gauge, || Ok(cluster[member].metric(gauge)? == count))
-        })
+        (0..3).try_for_each(|member| until(gauge, || Ok(cluster[member].metric(gauge)? == count)))
     };
     roll(&mut cluster, &files, &["http", "https"])?;
     // Each of the two peers has two connections.
@@ -304,7 +303,7 @@ fn auto_tls_forms_cluster_and_keeps_certificates() -> Outcome {
     let pinned = quorate_transport::ClientTls::from_pem(&pinned, None)?;
     cluster.terminate(0)?;
     cluster.respawn(0)?;
-    eventually("the member is back", || {
+    until("the member is back", || {
         Ok(tls::get(cluster[0].address(), "/health", &pinned)?.0 == 200)
     })?;
     let log = cluster[0].log();

@@ -4,6 +4,7 @@ use anyhow::Context as _;
 use quorate_harness::load::WatchStream;
 use quorate_harness::process::tls::{self, CA, TlsFiles};
 use quorate_harness::process::{Ports, Program, Server};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{PutRequest, StatusRequest, StatusResponse};
@@ -11,7 +12,7 @@ use quorate_proto::quoratepb::ListMembersRequest;
 use quorate_proto::quoratepb::peer_client::PeerClient;
 use quorate_transport::{Certificate, ClientTls, Connector};
 
-use super::{DEADLINE, Outcome, READY, assert_refused, eventually, fixture, quorate, runtime};
+use super::{DEADLINE, Outcome, READY, assert_refused, fixture, quorate, runtime};
 
 fn client(ca: &str, own: &str) -> anyhow::Result<ClientTls> {
     let own = fixture(own);
@@ -119,7 +120,7 @@ fn empty_lone_member_listens_to_peers_of_unknown_hosts() -> Outcome {
     ]);
     let server = Server::spawn(&program, Ports::free()?)?;
     let peer = tls::client(&tls::leaf(&CA, "second", &["192.0.2.2"]));
-    eventually("the member invites the caller", || list_members(&server, &peer).map(|()| true))?;
+    until("the member invites the caller", || list_members(&server, &peer).map(|()| true))?;
     assert!(!server.data_dir().join("member").exists());
     Ok(())
 }
@@ -227,9 +228,7 @@ fn member_outlives_expired_and_corrupt_files() -> Outcome {
     server.wait_healthy(DEADLINE)?;
 
     files.write("key-file", &fixture("sec1"))?;
-    eventually("the failure counts", || {
-        Ok(server.metric("quorate_tls_reload_failures_total")? > 0.0)
-    })?;
+    until("the failure counts", || Ok(server.metric("quorate_tls_reload_failures_total")? > 0.0))?;
     server.wait_log("key-file: the key does not match", DEADLINE)?;
     let expiry =
         server.metric("quorate_tls_certificate_expiry_timestamp_seconds{port=\"client\"}")?;

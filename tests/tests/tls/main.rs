@@ -6,9 +6,8 @@ mod listeners;
 mod proxies;
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::ensure;
 use quorate_harness::process::Program;
 use tokio::runtime::Runtime;
 
@@ -30,18 +29,6 @@ fn fixture(name: &str) -> String {
     let directory =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto/transport/tests/certificates");
     std::fs::read_to_string(directory.join(format!("{name}.pem"))).expect("the fixture exists")
-}
-
-/// Waits until `holds` returns true. An error counts as false.
-fn eventually(claim: &str, mut holds: impl FnMut() -> anyhow::Result<bool>) -> Outcome {
-    let deadline = Instant::now() + DEADLINE;
-    loop {
-        match holds() {
-            Ok(true) => return Ok(()),
-            last => ensure!(Instant::now() < deadline, "never true: {claim}: {last:?}"),
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 #[track_caller]

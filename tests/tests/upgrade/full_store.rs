@@ -1,10 +1,9 @@
 //! Early compaction, the NOSPACE alarm and a changing quota beside members of the last release.
 
-use std::time::Instant;
-
 use quorate_harness::blocking::{COMMAND_DEADLINE, Client};
 use quorate_harness::process::Program;
 use quorate_harness::process::cluster::Cluster;
+use quorate_harness::wait::{eventually, poll};
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 
 use super::{MEMBERS, Outcome, POLL, current, released, replace};
@@ -35,14 +34,8 @@ fn compaction_by_a_client_counts_after_an_upgrade_and_the_release_ends_a_freeze(
     cluster.as_mut()[0].set_binary(&released()?);
     cluster.respawn_with(0, &[])?;
     // A frozen member is not healthy, so this waits for its response.
-    let deadline = Instant::now() + COMMAND_DEADLINE;
-    let disarmed = loop {
-        let client = Client::open(&cluster[0].url());
-        match client.and_then(|client| client.no_space(AlarmAction::Deactivate, 7)) {
-            Err(_) if Instant::now() < deadline => std::thread::sleep(POLL),
-            result => break result?,
-        }
-    };
+    let disarmed =
+        eventually(|| Client::open(&cluster[0].url())?.no_space(AlarmAction::Deactivate, 7))?;
     assert_eq!(disarmed, [7]);
     Client::open(&cluster[0].url())?.put("a", "v").map(drop)
 }
@@ -67,11 +60,8 @@ fn raised_quota_waits_for_a_member_of_0_8() -> Outcome {
     std::fs::write(&file, "8Mi")?;
     let old_id = format!("{:x}", cluster.status(2)?.header.unwrap_or_default().member_id);
     let awaits_old = |line: &str| line.contains("the raised quota waits") && line.contains(&old_id);
-    let deadline = Instant::now() + COMMAND_DEADLINE;
-    while !cluster[0].log().lines().any(awaits_old) {
-        anyhow::ensure!(Instant::now() < deadline, "{}", cluster[0].log());
-        std::thread::sleep(POLL);
-    }
+    let is_in_time = poll(COMMAND_DEADLINE, POLL, || Ok(cluster[0].log().lines().any(awaits_old)))?;
+    anyhow::ensure!(is_in_time, "{}", cluster[0].log());
     assert_eq!(cluster.status(0)?.db_size_quota, 4 << 20);
 
     upgrade(&mut cluster, 2)?;

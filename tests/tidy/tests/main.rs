@@ -221,8 +221,12 @@ const FIELDS_MAX: usize = 13;
 /// A struct in this folder has the fields of its CRD, however many these are.
 const SCHEMAS: &str = "operator/src/api/v1alpha1/";
 /// The paths in which only tests have these limits: types that a schema generated, and the libraries of the tests.
-const UNLIMITED: &[&str] =
-    &["proto/facades/raft-proto/src/eraftpb.rs", "tests/harness/src/", "tests/simulator/src/"];
+const UNLIMITED: &[&str] = &[
+    "proto/facades/raft-proto/src/eraftpb.rs",
+    "tests/bench/compare/src/",
+    "tests/harness/src/",
+    "tests/simulator/src/",
+];
 
 /// Sentences that open with a relative clause or hide their actor. Lower this number whenever the tree allows it.
 const UNCLEAR_SENTENCES_MAX: usize = 0;

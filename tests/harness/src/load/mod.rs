@@ -33,7 +33,7 @@ mod keys;
 mod objects;
 mod open;
 mod paced;
-pub(crate) mod pods;
+pub mod pods;
 mod session;
 mod watchers;
 mod work;
@@ -99,7 +99,7 @@ pub fn run(plan: &Plan) -> anyhow::Result<Outcome> {
     })
 }
 
-pub(crate) fn latencies() -> Histogram<u64> {
+pub fn latencies() -> Histogram<u64> {
     Histogram::new_with_bounds(1, LATENCY_NS_MAX, 3).expect("constant bounds are in order")
 }
 

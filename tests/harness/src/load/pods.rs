@@ -34,8 +34,8 @@ use tonic::transport::Channel;
 use super::work::put;
 use super::{DEADLINE, LATENCY_NS_MAX, connect, latencies};
 
-pub(crate) const PREFIX: &str = "/registry/pods/";
-pub(crate) const PREFIX_END: &str = "/registry/pods0";
+pub const PREFIX: &str = "/registry/pods/";
+pub const PREFIX_END: &str = "/registry/pods0";
 /// The name of each Pod in a corpus ends with this text. Each copy replaces it with its own number.
 const PLACEHOLDER: &[u8; 8] = b"zzzzzzzz";
 const NAMESPACES: usize = 500;
@@ -50,7 +50,7 @@ const BURST_INTERVAL: Duration = Duration::from_millis(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The successive versions of some Pods.
-pub(crate) struct Corpus(Vec<Vec<Version>>);
+pub struct Corpus(Vec<Vec<Version>>);
 
 struct Version {
     value: Vec<u8>,
@@ -58,7 +58,7 @@ struct Version {
 }
 
 impl Corpus {
-    pub(crate) fn new(pods: Vec<Vec<Vec<u8>>>) -> Self {
+    pub fn new(pods: Vec<Vec<Vec<u8>>>) -> Self {
         let version = |value: Vec<u8>| {
             let windows = value.windows(PLACEHOLDER.len()).enumerate();
             let found = windows.filter(|(_, window)| window == PLACEHOLDER);
@@ -68,7 +68,7 @@ impl Corpus {
     }
 
     /// Returns random values of the same lengths, which is how a store sees Pods that are encrypted at rest.
-    pub(crate) fn encrypted(&self) -> Self {
+    pub fn encrypted(&self) -> Self {
         let mut rng = fastrand::Rng::with_seed(0);
         let mut encrypt = |version: &Version| version.value.iter().map(|_| rng.u8(..)).collect();
         Self::new(self.0.iter().map(|pod| pod.iter().map(&mut encrypt).collect()).collect())
@@ -89,7 +89,7 @@ impl Corpus {
 
 /// When the clients send their updates.
 #[derive(Clone, Copy)]
-pub(crate) enum Pace {
+pub enum Pace {
     /// An open loop with random gaps. A latency counts from the time at which the update was due, so a stall of the
     /// server counts for each update that falls due during that stall.
     PerSecond(u32),
@@ -111,14 +111,14 @@ impl Pace {
 }
 
 /// The measurements of a period with updates.
-pub(crate) struct Updated {
+pub struct Updated {
     /// In nanoseconds, of failed updates too.
-    pub(crate) latencies: Histogram<u64>,
+    pub latencies: Histogram<u64>,
     /// The nanoseconds from sending an update until the watcher has its event.
-    pub(crate) event_lags: Histogram<u64>,
-    pub(crate) failed: u64,
+    pub event_lags: Histogram<u64>,
+    pub failed: u64,
     /// The bytes of all values that were stored.
-    pub(crate) value_bytes: u64,
+    pub value_bytes: u64,
     last_revision: i64,
 }
 
@@ -144,7 +144,7 @@ struct Pod {
 }
 
 /// The Pods of one cluster.
-pub(crate) struct Pods {
+pub struct Pods {
     corpus: Arc<Corpus>,
     pods: Vec<Mutex<Pod>>,
     updated: Mutex<Updated>,
@@ -152,7 +152,7 @@ pub(crate) struct Pods {
 
 impl Pods {
     /// Creates `count` Pods, and then updates as many at random, so that half of the store is history.
-    pub(crate) fn fill(
+    pub fn fill(
         url: &str,
         corpus: Arc<Corpus>,
         count: u64,
@@ -187,7 +187,7 @@ impl Pods {
     }
 
     /// Updates random Pods while `work` runs. Then waits for the updates that are due, and for their events.
-    pub(crate) fn update_during<T>(
+    pub fn update_during<T>(
         self: &Arc<Self>,
         url: &str,
         pace: Pace,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 
-use super::locate;
+use super::strace;
 
 const ROOT: &str = "/sys/fs/cgroup";
 /// The child cgroup into which this process moves itself under cgroup v2.
@@ -22,16 +22,8 @@ pub fn slow_syncs(delay: Duration) -> anyhow::Result<Vec<String>> {
     if delay.is_zero() {
         return Ok(Vec::new());
     }
-    let strace = locate::on_path("strace").context("slow syncs need strace; install it")?;
-    let strace = strace.display().to_string();
-    // strace stops a new thread at every system call until the first traced one. Threads of Rust and Go begin with
-    // `sigaltstack`.
-    let trace = "trace=fdatasync,fsync,sigaltstack";
-    let inject = format!("inject=fdatasync,fsync:delay_enter={}", delay.as_micros());
-    // With -D the server keeps the process id of the command.
-    let words =
-        [&*strace, "-D", "-f", "--seccomp-bpf", "-o", "/dev/null", "-e", trace, "-e", &inject];
-    Ok(words.map(str::to_owned).into())
+    let inject = format!("--inject=fdatasync,fsync:delay_enter={}", delay.as_micros());
+    strace::wrapper("fdatasync,fsync", Path::new("/dev/null"), &[&inject])
 }
 
 /// A memory limit for each process that starts with [`MemoryLimit::wrapper`]. Drop it after those processes.

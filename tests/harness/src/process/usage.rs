@@ -44,7 +44,7 @@ impl Usage {
 ///
 /// Unlike the `schedstat` files in `/proc`, the CPU clock of a process includes threads that have exited.
 #[expect(unsafe_code, reason = "rustix cannot read the CPU clock of another process")]
-pub(crate) fn precise_cpu(pid: u32) -> anyhow::Result<Duration> {
+pub fn precise_cpu(pid: u32) -> anyhow::Result<Duration> {
     let pid = libc::pid_t::try_from(pid)?;
     let mut clock = 0;
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
@@ -58,7 +58,7 @@ pub(crate) fn precise_cpu(pid: u32) -> anyhow::Result<Duration> {
 }
 
 /// Returns the CPU time of all children of this process that have ended and were waited for.
-pub(crate) fn cpu_of_ended_children() -> anyhow::Result<Duration> {
+pub fn cpu_of_ended_children() -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     cpu_from(&stat, 16).context("an unexpected form of /proc/self/stat")
 }
@@ -70,7 +70,7 @@ pub fn peak_resident_bytes(pid: u32) -> anyhow::Result<u64> {
 
 /// Returns the anonymous memory of a process. Unlike [`Usage::of`], this does not make the kernel walk the page tables of
 /// that process, so it may be polled during a measurement.
-pub(crate) fn anonymous_bytes(pid: u32) -> anyhow::Result<u64> {
+pub fn anonymous_bytes(pid: u32) -> anyhow::Result<u64> {
     Ok(field(&std::fs::read_to_string(format!("/proc/{pid}/status"))?, "RssAnon:")? * 1024)
 }
 

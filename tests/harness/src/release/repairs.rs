@@ -11,12 +11,13 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
 use super::{Client, Fixture, copy, run};
 use crate::process::{START_DEADLINE, Server, run_to_end};
+use crate::wait::poll;
 
 const STORE: &str = "m0/member/state.redb";
 const MARKER: &str = "m0/member/repair.json";
@@ -45,11 +46,9 @@ pub fn record(binary: &Path, root: &Path) -> Result<()> {
     // A start does not read that value, but a client does.
     members[0].restart()?;
     ensure!(Client::open(&members[0])?.contents().is_err(), "the value is intact");
-    let deadline = Instant::now() + START_DEADLINE;
-    while !fixture.dir.join(MARKER).exists() {
-        ensure!(Instant::now() < deadline, "the member has no marker: {}", members[0].log());
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let is_in_time =
+        poll(START_DEADLINE, Duration::from_millis(50), || Ok(fixture.dir.join(MARKER).exists()))?;
+    ensure!(is_in_time, "the member has no marker: {}", members[0].log());
     Ok(())
 }
 

@@ -11,13 +11,12 @@ use quorate_harness::diff::users::{self, Caller};
 use quorate_harness::login::Login;
 use quorate_harness::process::Server;
 use quorate_harness::process::cluster::Cluster;
+use quorate_harness::wait::eventually;
 use quorate_proto::etcdserverpb as pb;
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::{
-    OFTEN, Outcome, Rehearsal, etcd, eventually, position, put, segments, single, wal_head,
-};
+use super::{OFTEN, Outcome, Rehearsal, etcd, position, put, segments, single, wal_head};
 use crate::runtime;
 
 /// Only etcd 3.5 accepts such a transaction, and may crash.

@@ -13,12 +13,12 @@ use anyhow::{Context as _, ensure};
 use quorate_harness::blocking::COMMAND_DEADLINE;
 use quorate_harness::login::Login;
 use quorate_harness::process::{Program, Server, locate, wait_until};
+use quorate_harness::wait::eventually;
 use quorate_proto::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::migration::eventually;
 use super::{Outcome, quorate};
 
 /// Makes a rehearsal compare as often as possible.

@@ -10,13 +10,13 @@ use quorate_harness::load::connect;
 use quorate_harness::login::{Login, verdict};
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::{START_DEADLINE, Server};
+use quorate_harness::wait::until;
 use quorate_proto::authpb::{Permission, permission};
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::mvccpb::KeyValue;
 use quorate_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use tonic::{Code, Request};
 
-use crate::cluster::slow_disk::until;
 use crate::{Outcome, on_both, quorate, runtime};
 
 pub(crate) const PENDING: &str = "etcd_server_proposals_pending";

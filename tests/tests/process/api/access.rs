@@ -7,6 +7,7 @@ use prost::Message as _;
 use quorate_harness::login::{Login, password, verdict};
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::{Program, START_DEADLINE, Server};
+use quorate_harness::wait::poll;
 use quorate_member::api::METHODS;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
@@ -176,11 +177,10 @@ fn member_without_quorum_trusts_no_stranger() -> Outcome {
     Login::anonymous(&cluster[0].url())?.add_user("root")?;
     (0..3).try_for_each(|member| cluster.kill(member))?;
     cluster.respawn(0)?;
-    let deadline = std::time::Instant::now() + START_DEADLINE;
-    while cluster.status(0).is_err() {
-        ensure!(std::time::Instant::now() < deadline, "{}", cluster[0].log());
-        std::thread::sleep(std::time::Duration::from_millis(100));
-    }
+    let is_in_time = poll(START_DEADLINE, std::time::Duration::from_millis(100), || {
+        Ok(cluster.status(0).is_ok())
+    })?;
+    ensure!(is_in_time, "{}", cluster[0].log());
     let client = Login::anonymous(&cluster[0].url())?;
     for (service, method) in [("Maintenance", "Defragment"), ("Watch", "Watch"), ("KV", "Range")] {
         assert_eq!(

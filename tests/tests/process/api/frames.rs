@@ -5,7 +5,6 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use quorate_harness::compare::sample::load;
 use quorate_harness::load::{Keys, Plan, Session, Work, connect, run};
 use quorate_harness::process::Server;
 use quorate_proto::etcdserverpb::RangeRequest;
@@ -162,7 +161,9 @@ fn peak_kib(server: &Server) -> anyhow::Result<u64> {
 fn with_large_range(flag: &str) -> anyhow::Result<(Server, Keys)> {
     let mut server = Server::start(&quorate().patient().with(&[flag]))?;
     let keys = Keys::below("a", 11, 32);
-    load(&mut server, &keys, 1_000_000)?;
+    let work = Work::Load { keys: keys.clone(), value: vec![b'v'; 1_000_000].into() };
+    let urls = &[server.url()];
+    run(&Plan { urls, clients: 256, connections: 8, operations: keys.count(), work })?;
     server.terminate()?;
     server.restart()?;
     Ok((server, keys))

@@ -9,6 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use http::HeaderValue;
 use quorate_harness::blocking::Client;
 use quorate_harness::process::{Ports, START_DEADLINE, Server};
+use quorate_harness::wait::poll;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::protocol::Role;
@@ -214,11 +215,8 @@ fn watcher_ends_with_its_connection() -> Outcome {
     exchange(&mut socket, WATCH_A)?;
     assert!(watchers(2)?);
     drop((http, socket));
-    let deadline = std::time::Instant::now() + DEADLINE;
-    while !watchers(0)? {
-        assert!(std::time::Instant::now() < deadline, "a watcher outlives its client");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    let is_in_time = poll(DEADLINE, Duration::from_millis(10), || watchers(0))?;
+    assert!(is_in_time, "a watcher outlives its client");
     Ok(())
 }
 

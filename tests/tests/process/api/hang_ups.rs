@@ -12,6 +12,7 @@ use quorate_harness::login::Login;
 use quorate_harness::process::tls::{self, TlsFiles};
 use quorate_harness::process::{Ports, Program, START_DEADLINE};
 use quorate_harness::raw::WIDE_WINDOW_BYTES;
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -20,7 +21,6 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 use super::abandoned::{LOCK_KEY, PENDING, Scene, lock, unlock};
-use crate::cluster::slow_disk::until;
 use crate::limits::flow_control::SMALL_BUDGET;
 use crate::limits::flow_control::client::WindowClient;
 use crate::{Outcome, quorate, runtime};

@@ -9,10 +9,11 @@ use anyhow::{Context as _, Result};
 use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::bucket::{Bucket, Listings};
 use quorate_harness::process::Server;
+use quorate_harness::wait::eventually;
 use quorate_proto::jobs::{Fault, OWNER_VARIABLE, REPORT_VARIABLE, Report};
 use quorate_proto::targets::Listing;
 
-use super::archive::fixture::{Fixture, assert_fails, eventually};
+use super::archive::fixture::{Fixture, assert_fails};
 use crate::{Outcome, quorate};
 
 const BILLION: i64 = 1_000_000_000;

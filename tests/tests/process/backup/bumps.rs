@@ -12,13 +12,13 @@ use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::different::{restore, save};
 use quorate_harness::process::disk::Disk;
 use quorate_harness::process::{START_DEADLINE, Server, run_to_end};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb::watch_client::WatchClient;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use quorate_proto::jobs::REPORT_VARIABLE;
 
 use crate::cluster::membership::add;
-use crate::cluster::slow_disk::until;
 use crate::disasters::lost_majority::read;
 use crate::{Outcome, quorate, runtime};
 

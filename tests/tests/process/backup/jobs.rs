@@ -11,12 +11,13 @@ use anyhow::{Context as _, Result, ensure};
 use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
 use quorate_harness::bucket::{Bucket, Habits};
 use quorate_harness::process::{Server, locate, wait_until};
+use quorate_harness::wait::eventually;
 use quorate_proto::jobs::{OWNER_VARIABLE, REPORT_VARIABLE, Report, WarningKind};
 use rustix::process::{Pid, Signal, kill_process};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
-use super::archive::fixture::{Fixture, assert_fails, eventually};
+use super::archive::fixture::{Fixture, assert_fails};
 use super::encryption::{KEY, VARIABLE};
 use crate::{Outcome, quorate};
 

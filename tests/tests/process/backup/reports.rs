@@ -8,13 +8,14 @@ use quorate_harness::blocking::COMMAND_DEADLINE;
 use quorate_harness::bucket::Bucket;
 use quorate_harness::process::disk::Disk;
 use quorate_harness::process::{Ports, run_to_end};
+use quorate_harness::wait::eventually;
 use quorate_proto::jobs::{
     ArchiverStatus, DATA_BYTES_MAX_VARIABLE, Fault, REPORT_BYTES_MAX, REPORT_VARIABLE, Report,
     WarningKind, exit,
 };
 use serde_json::Value;
 
-use super::archive::fixture::{Fixture, eventually};
+use super::archive::fixture::Fixture;
 use super::archive::{corrupt, get};
 use super::encryption::{KEY, NEW_KEY, VARIABLE};
 use crate::{Outcome, quorate};

@@ -16,6 +16,7 @@ use quorate_harness::bucket::Bucket;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::different;
 use quorate_harness::process::{Server, run_to_end};
+use quorate_harness::wait::eventually;
 use quorate_proto::etcdserverpb::{
     RangeResponse, ResponseHeader, SnapshotResponse, StatusResponse,
 };
@@ -24,7 +25,6 @@ use quorate_proto::jobs::{
 };
 use serde_json::Value;
 
-use super::archive::fixture::eventually;
 use crate::{Outcome, quorate, runtime};
 
 /// Longer than all time limits of a save together.

@@ -9,15 +9,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
-use quorate_harness::compare::syncs;
 use quorate_harness::load::{self, Keys, Plan, Work};
 use quorate_harness::login::Login;
 use quorate_harness::process::different::{restore, save};
-use quorate_harness::process::{Server, locate, run_to_end, wait_until};
+use quorate_harness::process::{START_DEADLINE, Server, locate, run_to_end, strace, wait_until};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{RangeRequest, SnapshotRequest, SnapshotResponse, StatusRequest};
 
-use crate::cluster::slow_disk::until;
 use crate::{Outcome, quorate};
 
 /// The number of snapshots that a member sends at the same time.
@@ -123,7 +122,7 @@ fn restore_of_mixed_sizes_needs_few_syncs() -> Outcome {
     let mut command = Command::new(&program.path);
     command.args(["snapshot", "restore"]).arg(save(&server)?);
     command.arg("--data-dir").arg(server.folder().join("restored"));
-    match syncs::of_command(&command)? {
+    match strace::syncs_of(&command, START_DEADLINE)? {
         Some(syncs) => ensure!((1..60).contains(&syncs), "{syncs} syncs"),
         None => locate::say("skipped: syncs of a restore: there is no strace on the PATH"),
     }

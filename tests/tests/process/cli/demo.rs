@@ -12,6 +12,7 @@ use quorate_harness::load::Session;
 use quorate_harness::process::{get_plain, run_to_end, wait_until};
 use quorate_harness::release::KilledOnDrop;
 use quorate_harness::tool::Tool;
+use quorate_harness::wait::poll;
 use quorate_proto::etcdserverpb::RangeRequest;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -115,11 +116,10 @@ fn sample_has_data_load_quota_and_archive() -> Outcome {
     console.wait_for("keys-value?key=/registry/deployments/shop/web", &[": Deployment"])?;
     console.wait_for("load", &["/shop/carts/"])?;
     let tool = Tool { path: quorate().path, endpoints: String::new() };
-    let deadline = Instant::now() + DEADLINE;
-    while !tool.run(&["snapshot", "history", archive], "")?.out.contains("/shop/orders/") {
-        ensure!(Instant::now() < deadline, "the archive lacks the load");
-        std::thread::sleep(50 * POLL);
-    }
+    let is_in_time = poll(DEADLINE, 50 * POLL, || {
+        Ok(tool.run(&["snapshot", "history", archive], "")?.out.contains("/shop/orders/"))
+    })?;
+    ensure!(is_in_time, "the archive lacks the load");
     run_end_of_tutorial(&exports)?;
 
     kill_process(Pid::from_child(&demo.0), Signal::INT)?;

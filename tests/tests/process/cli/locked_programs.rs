@@ -9,10 +9,10 @@ use anyhow::{Context as _, Result, ensure};
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::{Server, wait_until};
 use quorate_harness::tool::COMMAND_DEADLINE;
+use quorate_harness::wait::eventually;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use tempfile::TempDir;
 
-use crate::backup::archive::fixture::eventually;
 use crate::undo::revert::ctl;
 use crate::{Outcome, on_both, quorate};
 

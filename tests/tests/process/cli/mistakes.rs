@@ -9,9 +9,9 @@ use quorate_harness::login::Login;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::{Ports, START_DEADLINE, Server};
 use quorate_harness::tool::{Ended, Tool};
+use quorate_harness::wait::until;
 
 use crate::backup::archive::fixture::{Fixture, assert_fails};
-use crate::cluster::slow_disk::until;
 use crate::{Outcome, quorate};
 
 const AWAITS_QUORUM: &str = "the member runs, but waits for a quorum";

@@ -7,6 +7,7 @@ use quorate_harness::load::connect;
 use quorate_harness::login::Login;
 use quorate_harness::process::START_DEADLINE;
 use quorate_harness::process::cluster::Cluster;
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
@@ -18,7 +19,7 @@ use quorate_proto::v3lockpb::lock_client::LockClient;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
-use super::slow_disk::{Balancer, put, until, watch};
+use super::slow_disk::{Balancer, put, watch};
 use crate::{Outcome, quorate, runtime};
 
 const REFUSAL: &str = "there is no connection available";

@@ -14,10 +14,10 @@ use quorate_harness::login::Login;
 use quorate_harness::process::Server;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::different::{Backup, put_if_right, restore};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::member_exit::OWN_WRITES_PHRASE;
 
-use super::slow_disk::until;
 use crate::disasters::copies::copy;
 use crate::{Outcome, quorate, runtime};
 

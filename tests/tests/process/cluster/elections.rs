@@ -5,12 +5,12 @@ use std::time::Duration;
 use anyhow::ensure;
 use quorate_harness::load::connect;
 use quorate_harness::process::cluster::Cluster;
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 
-use super::slow_disk::until;
 use crate::{Outcome, quorate, runtime};
 
 const FLAGS: [&str; 2] = ["--election-timeout=50000", "--heartbeat-interval=50"];

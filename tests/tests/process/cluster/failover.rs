@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use quorate_harness::load::connect;
 use quorate_harness::login::Login;
-use quorate_harness::process::START_DEADLINE;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::shape::Shape;
+use quorate_harness::wait::eventually;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
@@ -20,18 +20,6 @@ use crate::{Outcome, quorate, runtime};
 
 const FROM_WAL: &str = "sending entries from the WAL";
 const LEASE: i64 = 1;
-const POLL: Duration = Duration::from_millis(10);
-
-/// Repeats a request that a slow election may fail.
-fn retry(mut request: impl FnMut() -> Outcome) -> Outcome {
-    let deadline = Instant::now() + START_DEADLINE;
-    loop {
-        match request() {
-            Err(_) if Instant::now() < deadline => std::thread::sleep(POLL),
-            result => return result,
-        }
-    }
-}
 
 /// Cuts a follower off during `meanwhile`, which writes the key `k`. The follower's watch must then get that write.
 fn check_catch_up(meanwhile: impl FnOnce(&mut Cluster, &[usize]) -> Outcome) -> Outcome {
@@ -51,14 +39,14 @@ fn check_catch_up(meanwhile: impl FnOnce(&mut Cluster, &[usize]) -> Outcome) -> 
     ensure!(!log.contains("state snapshot"), "{log}");
     ensure!(!client.next(&mut watch)?.events.is_empty());
     // The log line may be written after the entries have arrived.
-    retry(|| {
+    eventually(|| {
         ensure!(others.iter().any(|other| cluster[*other].log().contains(FROM_WAL)));
         Ok(())
     })
 }
 
 fn put(cluster: &Cluster, member: usize) -> Outcome {
-    retry(|| Login::anonymous(&cluster[member].url())?.put("k", "v"))
+    eventually(|| Login::anonymous(&cluster[member].url())?.put("k", "v"))
 }
 
 fn restart(cluster: &mut Cluster, members: &[usize]) -> Outcome {
@@ -198,7 +186,7 @@ fn renewals_pass_entries_on_a_slow_link() -> Outcome {
 
     let url = cluster[leader].url();
     let put = std::thread::spawn(move || Login::anonymous(&url)?.put("k", &"v".repeat(1_400_000)));
-    retry(|| {
+    eventually(|| {
         ensure!(sent_bytes()? > 2_800_000.0);
         Ok(())
     })?;

@@ -6,10 +6,10 @@ use std::net::TcpStream;
 use anyhow::Context as _;
 use quorate_harness::login::Login;
 use quorate_harness::process::{Ports, START_DEADLINE, Server, get_plain};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb::{MemberAddRequest, MemberAddResponse};
 use serde_json::Value;
 
-use super::slow_disk::until;
 use crate::{Outcome, on_both, quorate};
 
 fn connect(server: &Server) -> anyhow::Result<TcpStream> {

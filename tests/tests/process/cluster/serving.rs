@@ -16,6 +16,7 @@ use quorate_harness::load::{RetryingWriters, Session, connect};
 use quorate_harness::process::Server;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::disk::Disk;
+use quorate_harness::wait::poll;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
@@ -143,11 +144,8 @@ fn leader_with_full_disk_is_replaced() -> Outcome {
             0,
             bytes,
         )?;
-        let deadline = Instant::now() + DEADLINE;
-        while cluster.leader()? == 0 {
-            ensure!(Instant::now() < deadline, "the member still leads:\n{}", cluster[0].log());
-            std::thread::sleep(POLL);
-        }
+        let is_in_time = poll(DEADLINE, POLL, || Ok(cluster.leader()? != 0))?;
+        ensure!(is_in_time, "the member still leads:\n{}", cluster[0].log());
         writers.wait_for_puts(PUTS)?;
         Ok(std::fs::remove_file(ballast)?)
     })
@@ -307,11 +305,9 @@ fn link_cut_one_way_stops_no_writes() -> Outcome {
 
 /// Waits until a member has noticed that it has no connection to the leader.
 fn wait_for_loss(cluster: &Cluster, member: usize) -> Outcome {
-    let deadline = Instant::now() + DEADLINE;
-    while !cluster.status(member).is_ok_and(|status| status.leader == 0) {
-        ensure!(Instant::now() < deadline, "member {member} still follows its leader");
-        std::thread::sleep(POLL);
-    }
+    let is_in_time =
+        poll(DEADLINE, POLL, || Ok(cluster.status(member).is_ok_and(|status| status.leader == 0)))?;
+    ensure!(is_in_time, "member {member} still follows its leader");
     Ok(())
 }
 

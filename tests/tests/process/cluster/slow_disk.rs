@@ -2,13 +2,14 @@
 
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
 use quorate_harness::login::Login;
+use quorate_harness::process::Server;
 use quorate_harness::process::cluster::Cluster;
-use quorate_harness::process::{START_DEADLINE, Server};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use tonic::{Code, Status, Streaming};
@@ -17,7 +18,6 @@ use crate::{Outcome, quorate};
 
 /// The delay is far above the syncs of a busy machine, and far below the election timeout.
 const SYNC_DELAY: Duration = Duration::from_millis(300);
-const POLL: Duration = Duration::from_millis(100);
 
 /// A load balancer that passes each new connection to its current target, as a Kubernetes Service does.
 pub(crate) struct Balancer {
@@ -49,18 +49,6 @@ fn copy(mut from: TcpStream, mut to: TcpStream) {
         let _ = std::io::copy(&mut from, &mut to);
         let _ = to.shutdown(Shutdown::Both);
     });
-}
-
-pub(crate) fn until(what: &str, mut holds: impl FnMut() -> anyhow::Result<bool>) -> Outcome {
-    let deadline = Instant::now() + START_DEADLINE;
-    loop {
-        let result = holds();
-        if matches!(result, Ok(true)) {
-            return Ok(());
-        }
-        ensure!(Instant::now() < deadline, "not in time: {what}: {result:?}");
-        std::thread::sleep(POLL);
-    }
 }
 
 fn wait_rating(server: &Server, code: u16, rating: &str) -> Outcome {

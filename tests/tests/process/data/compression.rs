@@ -10,11 +10,11 @@ use quorate_harness::login::Login;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::different::save;
 use quorate_harness::process::{START_DEADLINE, Server};
+use quorate_harness::wait::eventually;
 use quorate_proto::etcdserverpb::StatusRequest;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::jobs::REPORT_VARIABLE;
 
-use crate::backup::archive::fixture::eventually;
 use crate::{Outcome, quorate, runtime};
 
 const OFF: &str = "--quorate-compress=false";

@@ -13,11 +13,12 @@ use quorate_harness::login::Login;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::disk::Disk;
 use quorate_harness::process::{Ports, START_DEADLINE, Server};
+use quorate_harness::wait::eventually;
 use quorate_proto::etcdserverpb::{MemberAddRequest, RangeRequest};
 use quorate_proto::jobs::DATA_BYTES_MAX_VARIABLE;
 use tempfile::TempDir;
 
-use crate::backup::archive::fixture::{Fixture, assert_fails, eventually};
+use crate::backup::archive::fixture::{Fixture, assert_fails};
 use crate::backup::encryption::{KEY, VARIABLE};
 use crate::{Outcome, quorate};
 

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use anyhow::{Context as _, ensure};
 use quorate_harness::blocking::Client;
 use quorate_harness::process::cluster::Cluster;
+use quorate_harness::wait::eventually;
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 
-use crate::backup::archive::fixture::eventually;
 use crate::backup::snapshots::ensure_start_read_no_rows;
 use crate::{Outcome, quorate};
 

@@ -3,15 +3,15 @@
 //! `tests/hosts/disks` loses writes on a real file system, and `tests/bench/cloud` measures the effect of pacing.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::ensure;
 use quorate_harness::load::{Session, noise};
 use quorate_harness::login::Login;
-use quorate_harness::process::{Program, Server, limits, locate};
+use quorate_harness::process::{Program, Server, limits, strace};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb::{DefragmentRequest, RangeRequest};
 
-use crate::cluster::slow_disk::until;
 use crate::{Outcome, quorate};
 
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -20,15 +20,11 @@ const VALUE_BYTES: usize = 1_100_000;
 
 /// Returns a member whose calls of `sync_file_range` go to `trace` with their files, and fail as `fault` says.
 fn traced(trace: &Path, fault: &str) -> anyhow::Result<Program> {
-    let strace = locate::required("strace")?.display().to_string();
-    let output = format!("--output={}", trace.display());
     let inject = format!("--inject=sync_file_range:{fault}");
-    // strace stops a new thread at every system call until the first traced one, which is then `sigaltstack`.
-    let calls = "--trace=sync_file_range,sigaltstack";
-    let words = [&*strace, "-D", "-f", "-y", "--seccomp-bpf", &output, calls, &inject];
+    let wrapper = strace::wrapper("sync_file_range", trace, &["-y", &inject])?;
     // With this cache, one large value causes a flush.
     let program = quorate().with(&["--quorate-cache-bytes=1048576"]);
-    Ok(program.wrapped(words.map(str::to_owned).into()))
+    Ok(program.wrapped(wrapper))
 }
 
 fn put_large_value(server: &Server) -> Outcome {
@@ -44,12 +40,10 @@ fn check_large_value(server: &Server) -> Outcome {
 }
 
 fn wait_for_flush(server: &mut Server) -> Outcome {
-    let deadline = Instant::now() + DEADLINE;
-    while server.metric("quorate_state_store_flush_duration_seconds_count")? == 0.0 {
-        server.check_running()?;
-        ensure!(Instant::now() < deadline, "no flush has ended");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    let is_in_time = server.poll(DEADLINE, Duration::from_millis(10), |server| {
+        Ok(server.metric("quorate_state_store_flush_duration_seconds_count")? != 0.0)
+    })?;
+    ensure!(is_in_time, "no flush has ended");
     Ok(())
 }
 

@@ -122,12 +122,9 @@ impl Trio {
 }
 
 fn wait_until(server: &mut Server, holds: impl Fn(&Server) -> bool) -> Outcome {
-    let deadline = Instant::now() + DEADLINE;
-    while !holds(server) {
-        server.check_running()?;
-        ensure!(Instant::now() < deadline, "timed out:\n{}", server.log());
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    let is_in_time =
+        server.poll(DEADLINE, Duration::from_millis(10), |server| Ok(holds(server)))?;
+    ensure!(is_in_time, "timed out:\n{}", server.log());
     Ok(())
 }
 

@@ -12,6 +12,7 @@ use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::disk::Disk;
 use quorate_harness::process::tls::TlsFiles;
 use quorate_harness::process::{Ports, Program, Server};
+use quorate_harness::wait::eventually;
 use quorate_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use quorate_proto::etcdserverpb::{
     Compare, MemberAddRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
@@ -19,7 +20,6 @@ use quorate_proto::etcdserverpb::{
 use quorate_proto::quoratepb::StateRequest;
 use quorate_proto::quoratepb::peer_client::PeerClient;
 
-use crate::backup::archive::fixture::eventually;
 use crate::{Outcome, quorate, runtime};
 
 const DEADLINE: Duration = Duration::from_secs(120);

@@ -10,10 +10,10 @@ use quorate_harness::login::Login;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::different::{restore, save};
 use quorate_harness::process::{Ports, Server};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb as pb;
 
 use super::copies::copy;
-use crate::cluster::slow_disk::until;
 use crate::{Outcome, quorate};
 
 const DEADLINE: Duration = Duration::from_secs(60);

@@ -13,10 +13,10 @@ use quorate_harness::process::different::{restore, save};
 use quorate_harness::process::tls::{self, TlsFiles};
 use quorate_harness::process::{Ports, Program, Server, run_to_end};
 use quorate_harness::tool::{Ended, Tool};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb as pb;
 
 use crate::cluster::membership::add;
-use crate::cluster::slow_disk::until;
 use crate::{Outcome, quorate};
 
 const DEADLINE: Duration = Duration::from_secs(60);

@@ -8,13 +8,14 @@ use quorate_harness::login::Login;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::shape::Shape;
 use quorate_harness::process::{Ports, Server};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::task::spawn_blocking;
 use tonic::{Code, Status};
 
-use crate::cluster::slow_disk::{until, watch};
+use crate::cluster::slow_disk::watch;
 use crate::{Outcome, quorate, runtime};
 
 const VALUE_BYTES: usize = 500_000;

@@ -142,12 +142,9 @@ fn full_peer_port_still_admits_members() -> Outcome {
 }
 
 fn wait_listening(server: &mut Server) -> Outcome {
-    let deadline = Instant::now() + DEADLINE;
-    while TcpStream::connect(server.address()).is_err() {
-        server.check_running()?;
-        ensure!(Instant::now() < deadline, "the port is closed:\n{}", server.log());
-        std::thread::sleep(POLL);
-    }
+    let is_in_time =
+        server.poll(DEADLINE, POLL, |server| Ok(TcpStream::connect(server.address()).is_ok()))?;
+    ensure!(is_in_time, "the port is closed:\n{}", server.log());
     Ok(())
 }
 

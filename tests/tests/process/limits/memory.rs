@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use quorate_harness::compare::sample::value;
 use quorate_harness::load::{Keys, Plan, Session, WatchStream, Work, connect, run};
 use quorate_harness::process::usage::peak_resident_bytes;
 use quorate_harness::process::{Program, START_DEADLINE, Server, locate};
@@ -30,7 +29,7 @@ fn filled() -> anyhow::Result<(Server, Keys)> {
 fn filled_by(program: &Program) -> anyhow::Result<(Server, Keys)> {
     let server = Server::start(program)?;
     let keys = Keys::below("a", KEYS, 32);
-    let work = Work::Load { keys: keys.clone(), value: value(VALUE_BYTES) };
+    let work = Work::Load { keys: keys.clone(), value: vec![b'v'; VALUE_BYTES].into() };
     run(&Plan { urls: &[server.url()], clients: 8, connections: 1, operations: KEYS, work })?;
     Ok((server, keys))
 }

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
 
 use anyhow::Context as _;
 use quorate_harness::load::{self, Keys, Plan, Work};
-use quorate_harness::process::{Server, locate};
+use quorate_harness::process::{Server, strace};
+use quorate_harness::wait::until;
 
-use crate::cluster::slow_disk::until;
 use crate::{Outcome, quorate};
 
 const SCHED_BATCH: &str = "3";
@@ -30,12 +31,10 @@ fn batch_threads(pid: u32) -> anyhow::Result<BTreeSet<String>> {
 #[test]
 fn threads_stop_preempting_only_during_a_flood() -> Outcome {
     // With slow syncs, requests pile up before the owner thread even if the client threads are slow too.
-    let strace = locate::required("strace")?.display().to_string();
-    let calls = "--trace=fdatasync,sigaltstack";
     let delay = "--inject=fdatasync:delay_exit=200ms";
-    let words = [&*strace, "-D", "-f", "--seccomp-bpf", "--output=/dev/null", calls, delay];
+    let wrapper = strace::wrapper("fdatasync", Path::new("/dev/null"), &[delay])?;
     let program = quorate().with(&["--quorate-client-threads=2"]);
-    let server = Server::start(&program.wrapped(words.map(str::to_owned).into()))?;
+    let server = Server::start(&program.wrapped(wrapper))?;
     let pid = server.pid();
     let serving = BTreeSet::from(["owner", "clients-1", "clients-2"].map(str::to_owned));
     assert!(batch_threads(pid)?.is_disjoint(&serving));

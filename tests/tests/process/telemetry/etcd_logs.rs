@@ -9,6 +9,7 @@ use quorate_harness::blocking::Client;
 use quorate_harness::login::Login;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::{Program, START_DEADLINE, Server};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb as pb;
 use serde_json::Value;
 
@@ -70,7 +71,7 @@ fn elections_and_removal_have_etcds_lines() -> Outcome {
 
     let id = cluster.status(follower)?.header.context("no header")?.member_id;
     let client = Login::anonymous(&cluster[leader].url())?;
-    crate::cluster::slow_disk::until("the member is removed", || {
+    until("the member is removed", || {
         // The leader refuses the change until it has been connected to its peers for a while.
         let request = pb::MemberRemoveRequest { id };
         let _ = client.call::<pb::MemberRemoveResponse>("Cluster/MemberRemove", request);

@@ -7,6 +7,7 @@ use quorate_harness::load::{Session, connect};
 use quorate_harness::login::Login;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::{Kind, Ports, Server};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use quorate_proto::etcdserverpb::kv_client::KvClient;
@@ -20,7 +21,6 @@ use quorate_proto::etcdserverpb::{
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::cluster::slow_disk::until;
 use crate::{Outcome, on_both, quorate, runtime};
 
 const LEASE: i64 = 77;

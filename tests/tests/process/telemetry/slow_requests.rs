@@ -12,12 +12,12 @@ use quorate_harness::login::Login;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::shape::Shape;
 use quorate_harness::process::{Program, Server};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use serde_json::Value;
 
 use super::traces::tracing_to;
-use crate::cluster::slow_disk::until;
 use crate::limits::quotas::limited;
 use crate::{Outcome, quorate, runtime};
 

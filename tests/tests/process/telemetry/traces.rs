@@ -13,12 +13,13 @@ use quorate_harness::login::{Login, password};
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::tls::TlsFiles;
 use quorate_harness::process::{Kind, Program, START_DEADLINE, Server};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::{self as pb, PutRequest};
 use quorate_transport::{KeyFiles, PortSettings};
 use tonic::{Code, Request, Status};
 
-use crate::cluster::slow_disk::{until, watch};
+use crate::cluster::slow_disk::watch;
 use crate::{Outcome, etcd, on_both, quorate, runtime};
 
 const TRACE_ID: u128 = 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c;

@@ -14,10 +14,10 @@ use quorate_harness::process::Server;
 use quorate_harness::process::archiver::Archiver;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::tool::Tool;
+use quorate_harness::wait::eventually;
 use serde_json::json;
 
 use super::revert::{contents, ctl, delete_prefix, expect};
-use crate::backup::archive::fixture::eventually;
 use crate::{Outcome, quorate};
 
 const QUOTA: &str = "--quota-backend-bytes=16000000";

@@ -16,6 +16,7 @@ use prost::Message as _;
 use quorate_harness::blocking::Client;
 use quorate_harness::login::{Login, password};
 use quorate_harness::process::{START_DEADLINE, Server, run_to_end};
+use quorate_harness::wait::poll;
 use quorate_proto::authpb::{Permission, permission};
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::request_op::Request;
@@ -326,11 +327,9 @@ fn revert_through_relay(
     called.write_all(&requests[sent..])?;
     pump(caller.try_clone()?, called, Arc::default());
     if let Some(key) = lost {
-        let deadline = Instant::now() + DEADLINE;
-        while !contents(server, 0)?.contains_key(key.as_bytes()) {
-            ensure!(Instant::now() < deadline, "the transaction has no effect");
-            std::thread::sleep(POLL);
-        }
+        let is_in_time =
+            poll(DEADLINE, POLL, || Ok(contents(server, 0)?.contains_key(key.as_bytes())))?;
+        ensure!(is_in_time, "the transaction has no effect");
         caller.shutdown(Shutdown::Both)?;
     }
     command.join().expect("the command does not panic")

@@ -8,6 +8,7 @@ use quorate_harness::blocking::Client;
 use quorate_harness::load::connect;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::greeting::{greeting, list_of};
+use quorate_harness::wait::until;
 use quorate_proto::quoratepb::ask_request::Question;
 use quorate_proto::quoratepb::peer_client::PeerClient;
 use quorate_proto::quoratepb::peer_server::{Peer, PeerServer};
@@ -21,7 +22,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::cluster::slow_disk::until;
 use crate::{Outcome, quorate, runtime};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -5,9 +5,10 @@ use std::sync::atomic::Ordering;
 use anyhow::{Context as _, ensure};
 use quorate_harness::bucket::Bucket;
 use quorate_harness::process::Ports;
+use quorate_harness::wait::eventually;
 use serde_json::Value;
 
-use super::fixture::{Fixture, assert_fails, eventually};
+use super::fixture::{Fixture, assert_fails};
 use super::{corrupt, get, to_revision};
 use crate::{Outcome, quorate};
 

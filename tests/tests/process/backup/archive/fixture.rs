@@ -3,12 +3,13 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
 use quorate_harness::process::{Program, Server, run_to_end, wait_until};
+use quorate_harness::wait::eventually;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use tempfile::{NamedTempFile, TempDir};
@@ -16,17 +17,6 @@ use tempfile::{NamedTempFile, TempDir};
 use crate::quorate;
 
 const DEADLINE: Duration = Duration::from_secs(120);
-
-/// Repeats an attempt until it succeeds.
-pub(crate) fn eventually<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + DEADLINE;
-    loop {
-        match attempt() {
-            Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(30)),
-            result => return result,
-        }
-    }
-}
 
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Range {

@@ -2,8 +2,9 @@
 
 use anyhow::{Context as _, Result};
 use quorate_harness::blocking::{Client, succeed};
+use quorate_harness::wait::eventually;
 
-use super::fixture::{Fixture, assert_fails, eventually};
+use super::fixture::{Fixture, assert_fails};
 use super::to_revision;
 use crate::backup::bumps::BUMP;
 use crate::{Outcome, quorate};

@@ -23,9 +23,10 @@ use anyhow::{Context as _, Result, ensure};
 use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::bucket::Bucket;
 use quorate_harness::process::{Ports, tls};
+use quorate_harness::wait::eventually;
 use serde_json::Value;
 
-use self::fixture::{Fixture, assert_fails, ctl, eventually};
+use self::fixture::{Fixture, assert_fails, ctl};
 use crate::{Outcome, quorate};
 
 impl Fixture {

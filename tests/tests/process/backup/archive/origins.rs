@@ -2,8 +2,9 @@
 
 use anyhow::Result;
 use quorate_harness::blocking::{Client, succeed};
+use quorate_harness::wait::eventually;
 
-use super::fixture::{Fixture, eventually};
+use super::fixture::Fixture;
 use super::to_revision;
 use crate::backup::bumps::BUMP;
 use crate::{Outcome, quorate};

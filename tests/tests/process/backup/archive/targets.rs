@@ -9,6 +9,7 @@ use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::bucket::Bucket;
 use quorate_harness::process::Server;
 use quorate_harness::process::cluster::Cluster;
+use quorate_harness::wait::eventually;
 use quorate_proto::jobs::{
     Fault, LINEAGE_VARIABLE, LivingNamesakes, NAMESAKES_VARIABLE, OWNER_VARIABLE,
     REPLACES_VARIABLE, REPORT_VARIABLE, Report, WarningKind,
@@ -16,7 +17,7 @@ use quorate_proto::jobs::{
 use quorate_proto::targets::Listing;
 
 use super::corrupt;
-use super::fixture::{Fixture, assert_fails, eventually};
+use super::fixture::{Fixture, assert_fails};
 use crate::backup::encryption::{KEY, VARIABLE};
 use crate::{Outcome, quorate};
 

@@ -6,8 +6,9 @@ use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
 use quorate_harness::process::run_to_end;
+use quorate_harness::wait::eventually;
 
-use super::fixture::{Fixture, ctl, eventually};
+use super::fixture::{Fixture, ctl};
 use super::to_revision;
 use crate::{Outcome, quorate};
 

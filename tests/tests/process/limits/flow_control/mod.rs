@@ -12,13 +12,13 @@ use quorate_harness::load::{Session, noise};
 use quorate_harness::login::Login;
 use quorate_harness::process::{Ports, START_DEADLINE, Server};
 use quorate_harness::raw::WIDE_WINDOW_BYTES;
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use socket2::SockAddr;
 use tempfile::TempDir;
 
 use self::client::{WindowClient, run_until};
-use crate::cluster::slow_disk::until;
 use crate::{Outcome, quorate};
 
 const MIB: usize = 1 << 20;

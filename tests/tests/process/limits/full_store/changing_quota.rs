@@ -7,11 +7,11 @@ use anyhow::{Result, ensure};
 use quorate_harness::blocking::Client;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::{Program, Server};
+use quorate_harness::wait::eventually;
 use quorate_proto::etcdserverpb::DeleteRangeRequest;
 use tempfile::TempDir;
 
 use super::{SETTING, VALUE_BYTES, assert_never_alarmed, assert_no_space, rewrite};
-use crate::backup::archive::fixture::eventually;
 use crate::{Outcome, quorate};
 
 const MIB: i64 = 1 << 20;

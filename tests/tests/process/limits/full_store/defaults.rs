@@ -8,13 +8,13 @@ use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::load::connect;
 use quorate_harness::process::Server;
 use quorate_harness::process::cluster::Cluster;
+use quorate_harness::wait::eventually;
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::watch_client::WatchClient;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 
 use super::{WRITES_PER_QUOTA, assert_no_space, rewrite, with_defaults};
-use crate::backup::archive::fixture::eventually;
 use crate::undo::revert::ctl;
 use crate::{Outcome, quorate};
 

@@ -5,12 +5,12 @@ use quorate_harness::blocking::Client;
 use quorate_harness::login::Login;
 use quorate_harness::process::Server;
 use quorate_harness::process::cluster::Cluster;
+use quorate_harness::wait::eventually;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 
 use super::with_setting;
 use crate::Outcome;
-use crate::backup::archive::fixture::eventually;
 use crate::undo::revert::{contents, ctl, delete_prefix};
 
 const QUOTA: &str = "--quota-backend-bytes=2000000";

@@ -12,6 +12,7 @@ use quorate_harness::load::connect;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::links::Shape;
 use quorate_harness::process::{Ports, Program, Server};
+use quorate_harness::wait::eventually;
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -29,7 +30,6 @@ use super::{
     QUOTA_BYTES, VALUE_BYTES, WRITES_PER_QUOTA, assert_never_alarmed, put, rewrite, with_setting,
     without_setting,
 };
-use crate::backup::archive::fixture::eventually;
 use crate::{Outcome, runtime};
 
 const DEADLINE: Duration = Duration::from_secs(120);

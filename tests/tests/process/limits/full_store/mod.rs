@@ -16,6 +16,7 @@ use quorate_harness::load::connect;
 use quorate_harness::process::archiver::Archiver;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::{Program, Server};
+use quorate_harness::wait::eventually;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::watch_client::WatchClient;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
@@ -25,7 +26,6 @@ use quorate_proto::etcdserverpb::{
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
-use crate::backup::archive::fixture::eventually;
 use crate::{Outcome, quorate, runtime};
 
 const SETTING: &str = "--quorate-compact-when-full";
