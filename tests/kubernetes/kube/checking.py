@@ -1,34 +1,17 @@
 """Helpers for checks: conditions, polling, metrics, and a comparison of logs."""
 
 import collections
-import http.client
 import re
 import threading
-import time
+
+from harness.processes import wait_until
 
 ENDING = threading.Event()  # set when the script has to stop
 
 
-class Failed(Exception):
-    """A check failed. The text says what was found instead."""
-
-
-def require(holds, text):
-    if not holds:
-        raise Failed(text)
-
-
 def until(seconds, what, probe, every=0.2):
     """Polls `probe` until it returns a true value, and ignores its errors until then."""
-    end, last = time.monotonic() + seconds, None
-    while time.monotonic() < end:
-        try:
-            if answer := probe():
-                return answer
-        except (OSError, http.client.HTTPException, Failed) as error:
-            last = error
-        time.sleep(every)
-    raise Failed(f"{what}: not within {seconds} s" + (f" ({last})" if last else ""))
+    return wait_until(what, probe, seconds, poll_seconds=every)
 
 
 def parse_metrics(text):

@@ -10,7 +10,8 @@ import re
 import ssl
 import threading
 
-from checking import ENDING, Failed, require
+from checking import ENDING
+from harness.processes import Failed, require
 from lab import STATE
 
 PAGE = 500

@@ -7,8 +7,9 @@ import threading
 import time
 
 import lab
-from checking import ENDING, require, until
+from checking import ENDING, until
 from clients import Api, Renewals
+from harness.processes import require
 from steps import Run
 
 GROUP = "flood.example.com"

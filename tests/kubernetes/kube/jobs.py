@@ -13,7 +13,7 @@ import json
 import time
 from pathlib import Path
 
-from harness.processes import Sandbox, require
+from harness.processes import Sandbox, wait_until
 from loopback import WAIT_SECONDS_MAX, ControlPlane
 
 RECORDS = Path(__file__).resolve().parents[3] / "operator/tests/jobs"
@@ -31,11 +31,7 @@ def now():
 
 
 def until(what, holds):
-    give_up = time.monotonic() + WAIT_SECONDS_MAX
-    while not (result := holds()):
-        require(time.monotonic() < give_up, f"not in time: {what}")
-        time.sleep(0.5)
-    return result
+    return wait_until(what, holds, WAIT_SECONDS_MAX, poll_seconds=0.5, tolerate=())
 
 
 def container(name, **state):

@@ -9,7 +9,8 @@ import subprocess
 import sys
 
 import kubeadm
-from checking import parse_metrics, require, until
+from checking import parse_metrics, until
+from harness.processes import require
 
 LAB = pathlib.Path(os.path.abspath(__file__)).parent.parent.parent / "lab" / "lab"
 KEPT = pathlib.Path(os.environ.get("KUBE_LAB", pathlib.Path.home() / ".cache" / "kube-lab"))

@@ -7,8 +7,9 @@ import threading
 import time
 
 import lab
-from checking import require, until
+from checking import until
 from clients import Api, Renewals, create_all
+from harness.processes import require
 from steps import Run
 
 OBJECTS = 600  # written around the move to Quorate, and again on Quorate

@@ -7,7 +7,7 @@ import random
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
-from checking import Failed, require
+from harness.processes import Failed, require
 from loopback import WAIT_SECONDS_MAX, ControlPlane
 
 Json = dict[str, Any]

@@ -13,9 +13,9 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from checking import parse_metrics, require, total, until
+from checking import parse_metrics, total, until
 from harness.members import fetch
-from harness.processes import Sandbox
+from harness.processes import Sandbox, require
 from loopback import WAIT_SECONDS_MAX, ControlPlane
 from model import PAGE, Collection, Json, require_equal
 

@@ -7,9 +7,10 @@ import json
 import time
 
 import lab
-from checking import parse_metrics, require, total, until
+from checking import parse_metrics, total, until
 from clients import Api, Renewals
 from flood import MERGE, NO_SPACE
+from harness.processes import require
 from steps import Run
 
 QUOTA_BYTES = 64 * 2**20

@@ -9,7 +9,8 @@ import threading
 import time
 
 import lab
-from checking import Failed, log_classes, parse_metrics, require, total, until
+from checking import log_classes, parse_metrics, total, until
+from harness.processes import Failed, require
 from clients import PAGE, WRITERS, Api, Renewals, Watcher, create_all
 
 OBJECTS = 2000

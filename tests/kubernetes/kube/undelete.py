@@ -9,8 +9,9 @@ import threading
 import time
 
 import lab
-from checking import ENDING, Failed, require, until
+from checking import ENDING, until
 from clients import Api, Watcher
+from harness.processes import Failed, require
 from steps import Run
 
 GROUP = "shop.example.com"
