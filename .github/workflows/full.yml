@@ -12,7 +12,7 @@ jobs:
       matrix:
         # Each step of `.ci/full` that runs without the lab, which needs cgroup v1. One runner lacks the time and the disk for all.
         # `ci.yml` runs the step `rest`.
-        step: [advisories, variants, threads, optimized, fresh, clients, outside, objects, accidents, stores, alerts, gitops, setup, guest, rehearse, mutants, upgrade, operator, newest, release, publish, install, minimal, macos, portable, fuzz]
+        step: [advisories, variants, threads, optimized, fresh, clients, outside, objects, accidents, stores, alerts, gitops, setup, guest, rehearse, soak, mutants, upgrade, operator, newest, release, publish, install, minimal, macos, portable, fuzz]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     env:
