@@ -1,6 +1,6 @@
 //! Known mistakes in the server: does the simulator find them?
 //!
-//! A check that never fails proves nothing. Each patch in `tests/mutants/` adds one mistake to the server, which is
+//! A check that never fails proves nothing. Each patch in `tests/simulator/mutants/` adds one mistake to the server, which is
 //! made only if `crate::mutant("name of the patch")` returns true:
 //!
 //! ```text
@@ -27,7 +27,7 @@ use anyhow::{Context as _, ensure};
 use crate::runner::THREADS;
 
 const PROJECT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-const PATCHES: &str = "tests/mutants";
+const PATCHES: &str = "tests/simulator/mutants";
 /// The crates in the directory `server` that the simulator runs.
 const CRATES: [&str; 4] = ["backup", "logic", "member", "storage"];
 /// The environment variable that selects a mistake.

@@ -119,7 +119,7 @@ struct Arguments {
     /// Print the event log of `--seed` to standard error
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// Build the server with known mistakes (tests/mutants) and check that each breaks an invariant. The first build
+    /// Build the server with known mistakes (tests/simulator/mutants) and check that each breaks an invariant. The first build
     /// takes some minutes
     #[arg(long, conflicts_with_all = ["seeds", "from", "seed"])]
     mutants: bool,
