@@ -1,3 +1,12 @@
+{{- /*
+The operator needs its less obvious rights for these reasons:
+- It patches pods to take a member out of the Service by a label, and to make the kubelet deliver changed quotas sooner.
+- It patches Jobs to end the retries of a failing one.
+- It gets Secrets to read the user's certificates and passwords, and to notice changed backup credentials.
+- It writes ConfigMaps to give the members their quotas, and to tell them to form or recover a cluster.
+- It lists Events to find out why a pod does not start.
+- It reads Nodes and PersistentVolumes to tell a lost node from a restarting pod, and to see the members' zones.
+*/}}
 {{- $name := include "quorate-operator.name" . }}
 {{- $watched := include "quorate-operator.watchNamespace" . }}
 {{- $account := include "quorate-operator.serviceAccount" . }}
