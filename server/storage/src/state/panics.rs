@@ -163,9 +163,12 @@ pub fn of_file(panic: &PanicHookInfo<'_>) -> Option<DamagedFile> {
     Some(DamagedFile::new(&path, format!("redb cannot read it at {location}: {message}")))
 }
 
-/// Returns the source folder of this crate as it appears in the locations of panics.
+/// Returns the directory of all crates of the server, as it appears in the locations of panics.
+///
+/// It must cover more than this crate: a scan runs the code of other crates inside [`catching`], and their bugs would
+/// otherwise pass for a corrupt file.
 fn own_folder() -> &'static str {
-    file!().strip_suffix("storage/state/panics.rs").expect("this is the file")
+    file!().strip_suffix("storage/src/state/panics.rs").expect("this is the file")
 }
 
 #[cfg(test)]
@@ -183,6 +186,11 @@ mod tests {
         let copy = "cannot read d/state.redb.part, a copy of the state store: the file is damaged: why; start the \
                     member again: the state store itself is intact";
         assert_eq!(ends("d/state.redb.part"), (20, copy.to_owned()));
+    }
+
+    #[test]
+    fn own_folder_holds_every_crate_of_the_server() {
+        assert_eq!(own_folder(), "server/");
     }
 
     #[test]
