@@ -1,4 +1,4 @@
-# The cluster of `QUORATE_KUBERNETES=kind .ci/operator`. The scenarios need three nodes that accept pods.
+# The cluster of `QUORATE_KUBERNETES=kind .ci/steps/operator`. The scenarios need three nodes that accept pods.
 kind: Cluster
 apiVersion: kind.x-k8s.io/v1alpha4
 nodes:

@@ -4,7 +4,7 @@
 //! release ran in the lab with the cluster `demo` of three members, TLS, auth, a user, a schedule, and one complete
 //! backup. The file never changes, because users may still have such objects. Its keys protect nothing.
 //!
-//! The scenario `released` in `tests/operator` takes a cluster over from the real operator of 0.1.
+//! The scenario `released` in `tests/kubernetes/operator` takes a cluster over from the real operator of 0.1.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 # Rules for tests with the metrics and the thresholds of etcd's monitoring mixin, which people keep after a migration.
 # Like the mixin, they select the jobs whose name contains `etcd`. Where the mixin has two thresholds, the lower one is here.
 #
-# `run.py` and `tests/operator/alerts.py` shorten every `for`, so all rules have the same one. The latter finds an alert's
+# `run.py` and `tests/kubernetes/operator/alerts.py` shorten every `for`, so all rules have the same one. The latter finds an alert's
 # cluster by the label `job`, so every rule must keep that label.
 groups:
   - name: etcd-thresholds

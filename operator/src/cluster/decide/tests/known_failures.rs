@@ -17,7 +17,7 @@
 //! | Certificates expired (cockroach-operator 273, opensearch-k8s-operator 1451) | none, as long as members have no certificates |
 //! | An upgrade of the operator restarted every database (zalando/postgres-operator 2214) | `cluster::validate`: `operator_upgrade_restarts_no_member` |
 //! | A restored cluster went back in time for its watchers | `cluster::build`: `restore_raises_the_revision` |
-//! | Uploads failed on stores that only resemble S3, because of new headers | `backup` in `tests/operator/suite.py` |
+//! | Uploads failed on stores that only resemble S3, because of new headers | `backup` in `tests/kubernetes/operator/suite.py` |
 
 use std::collections::BTreeMap;
 

@@ -3,7 +3,7 @@
 //	application ENDPOINT
 //
 // It prints a line of JSON for each put and each event, and exits after ten minutes or if its watch ends.
-// `.ci/operator` builds it in the module of tests/clients/go.
+// `.ci/steps/operator` builds it in the module of tests/clients/go.
 package main
 
 import (

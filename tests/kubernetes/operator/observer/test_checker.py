@@ -1,4 +1,4 @@
-"""Run in tests/operator: python3 -B -m unittest observer.test_checker"""
+"""Run in tests/kubernetes/operator: python3 -B -m unittest observer.test_checker"""
 
 import unittest
 

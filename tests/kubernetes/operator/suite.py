@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """End-to-end tests of the operator on a real Kubernetes.
 
-usage: tests/operator/suite.py --context NAME --image REPOSITORY:TAG [--short] [--at-once N] [--lab PATH] [--s3 URL]
+usage: tests/kubernetes/operator/suite.py --context NAME --image REPOSITORY:TAG [--short] [--at-once N] [--lab PATH] [--s3 URL]
                                [--last-image REPOSITORY:TAG] [--image-0-1 REPOSITORY:0.1.0] [--image-0-7 REPOSITORY:TAG]
                                [--set VALUE] [SCENARIO ...]
 
@@ -24,7 +24,7 @@ The scenarios `cut_off` and `cut_off_by_default` need the binary of application.
 The scenario `grow_volumes` mounts loop devices on this machine; it needs xfsprogs, and GROWTH_MAX_SIZE sets its final size.
 The scenario `ipv6_only` runs if it is named, or with KUBE_LAB_IPV6=1, which also switches the lab to IPv6.
 Needs `kubectl`, `helm`, `openssl`, `strace` for `slow_disk`, and Prometheus 3 for `scrape` and `alerts`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
-the example `load` of the operator's crate. Its tag should start with a version. `.ci/operator` does all this in the lab.
+the example `load` of the operator's crate. Its tag should start with a version. `.ci/steps/operator` does all this in the lab.
 
 --context  names the kubeconfig context. The current context is never the default
 --short    runs the scenarios that find most mistakes within some minutes

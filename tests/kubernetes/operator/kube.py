@@ -10,7 +10,7 @@ import subprocess
 import time
 
 
-TOP = pathlib.Path(__file__).resolve().parent.parent.parent
+TOP = pathlib.Path(__file__).resolve().parents[3]
 MANIFESTS = TOP / "operator" / "manifests"
 # The namespace of the operator and its clusters.
 NAMESPACE = "quorate-tests"
