@@ -71,7 +71,9 @@ impl File {
         } else {
             Vec::new()
         };
-        let is_whole = path.split('/').skip(1).any(|part| part == "tests" || part == "tests.rs");
+        // A file `testing.rs` has helpers that the tests of other crates use too.
+        let is_of_tests = |part| matches!(part, "tests" | "tests.rs" | "testing.rs");
+        let is_whole = path.split('/').skip(1).any(is_of_tests);
         let mut is_test = vec![is_whole; code.len()];
         for at in 0..code.len() {
             if code[at].trim() == "#[cfg(test)]" {

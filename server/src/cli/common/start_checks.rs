@@ -1,5 +1,5 @@
-//! The checks of a member's settings that need more than the settings. Those of `config::mistakes` depend on whether the
-//! data directory has a member.
+//! The checks of a member's settings that need more than the settings. For example, `config::mistakes` stops a member
+//! only if its data directory is empty.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
