@@ -80,8 +80,8 @@ pub(super) fn check(id: u64, version: &str) -> Result<(), Status> {
     };
     Err(Status::failed_precondition(format!(
         "member {id:x} runs {theirs}, but members of version {VERSION} work only with release {OLDEST_PEER} or later. \
-         Keep all data directories. Either restart all older members with version {VERSION}, or put the former binary \
-         back and upgrade by one release at a time"
+         Keep all data directories. Restart all older members with version {VERSION}. If no member has had a quorum with \
+         that version yet, you may instead put the former binary back, and upgrade by one release at a time"
     )))
 }
 

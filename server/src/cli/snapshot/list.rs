@@ -14,8 +14,8 @@ use super::terminal::{say, warn};
 
 /// Follows a table in which a snapshot has no cluster ID.
 const UNKNOWN_CLUSTER: &str = "\
-CLUSTER is - for a snapshot whose cluster ID is unknown. A snapshot does not contain that ID, and a
-save to a directory usually writes no manifest (NAME.json) that records it. If the snapshots may be
+CLUSTER is - for a snapshot whose cluster ID is unknown. A listing does not open snapshots, and a
+save to a directory usually writes no manifest (NAME.json) with that ID. If the snapshots may be
 from different clusters, as after a restore, choose by time and not by revision. The time of such a
 snapshot is the modification time of its file, which a copy can change.";
 
