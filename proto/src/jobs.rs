@@ -48,10 +48,6 @@ pub const KEY_VARIABLE: &str = "QUORATE_BACKUP_KEY";
 
 /// If this variable is `true`, `save` looks for [`BumpHashes`], which can take three more scans of the snapshot.
 pub const BUMP_VARIABLE: &str = "SNAPSHOT_HASH_BUMP";
-/// If this variable is `true`, `save` of an image before 0.7 accepts an existing snapshot that its archive links.
-///
-/// Later images recognize the snapshot of an earlier attempt without it, and this version ignores it.
-pub const ACCEPT_LINKED_VARIABLE: &str = "SNAPSHOT_ACCEPT_LINKED";
 /// If this variable is `true`, `save` lets all users read the snapshot's file.
 ///
 /// The operator sets it in backup Jobs with a PVC, because a restore Job may have another UID.

@@ -5,7 +5,6 @@ use k8s_openapi::api::core::v1::ObjectFieldSelector;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
-use quorate_proto::jobs::ACCEPT_LINKED_VARIABLE;
 use serde_json::json;
 
 use super::draft::{Draft, PATIENCE_S};
@@ -39,10 +38,6 @@ pub(in crate::backup) fn saving(
     job::args_of(&mut job)[2] = format!("{}{file}.db", pods::literal(&job::path(target, "")));
     job::add_archive(&mut job, archive);
     job::name_lineage(&mut job, object);
-    if archive.is_some() {
-        // A pod may be killed while it merges, after its snapshot has become a base. The next pod has the same file name.
-        job::set_variable(&mut job, ACCEPT_LINKED_VARIABLE, "true");
-    }
     let env = job::pod_of(&mut job).containers[0].env.get_or_insert_default();
     for (variable, label) in [("JOB_NAME", "job-name"), ("JOB_UID", "controller-uid")] {
         let field_path = format!("metadata.labels['batch.kubernetes.io/{label}']");

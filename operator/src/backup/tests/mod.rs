@@ -615,12 +615,3 @@ async fn archiver_requests_space_also_for_a_pvc() {
     site.change(SCHEDULES, key("age")).await;
     assert_eq!(requests()["ephemeral-storage"], "128Mi");
 }
-
-#[tokio::test]
-async fn only_a_base_may_be_saved_again() {
-    let site = Site::new(json!({})).await;
-    let accepts = || variable(&site.cron_pod("nightly"), "SNAPSHOT_ACCEPT_LINKED");
-    assert_eq!(accepts()["value"], "true");
-    site.change(SCHEDULES, json!({"continuous": null})).await;
-    assert!(accepts().is_null());
-}
