@@ -11,6 +11,7 @@ use super::kubectl::Kubectl;
 use super::text::{progress, say};
 use super::wait::{self, BRIEF, OPERATOR, Poll};
 use super::{cluster, names};
+use crate::api::reasons;
 use crate::api::v1alpha1::{BackupSpec, QuorateBackup, QuorateBackupSchedule, QuorateCluster};
 use crate::job_state::current_pod;
 
@@ -45,29 +46,39 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
         saving(backup, &pods.unwrap_or_default())
     })
     .or_else(|error| fail(format!("the backup {name} is not complete: {error}")))?;
+    let status = backup.status();
+    let contents = status.revision.map_or_else(
+        || "is".to_owned(),
+        |revision| {
+            format!("has revision {revision} ({})", status.size.as_deref().unwrap_or_default())
+        },
+    );
     say(&format!(
-        "The backup {name} has revision {} ({}) in {}",
-        backup.status().revision.unwrap_or_default(),
-        backup.status().size.as_deref().unwrap_or_default(),
-        backup.status().location.as_deref().unwrap_or_default(),
+        "The backup {name} {contents} in {}",
+        status.location.as_deref().unwrap_or_default()
     ));
-    backup.status().warning.iter().for_each(|warning| progress(&format!("warning: {warning}")));
-    check_current(&backup)
+    status.warning.iter().for_each(|warning| progress(&format!("warning: {warning}")));
+    check_current(&backup, &cluster)
 }
 
 /// The Job of an image before 0.9 completes without a quorum. Only `--member` asks for such a copy.
-fn check_current(backup: &QuorateBackup) -> Result<()> {
-    if backup.status().possibly_stale == Some(true) && backup.spec.member.is_none() {
-        let remedy = match backup.status().revision {
-            Some(_) => "save another once the cluster has a quorum",
-            None => "its Job has left no report, because its pod is gone or its image is too old",
-        };
-        return fail(format!(
-            "the backup {} is kept, but may lack acknowledged writes; {remedy}",
-            backup.name()
-        ));
+fn check_current(backup: &QuorateBackup, cluster: &QuorateCluster) -> Result<()> {
+    if backup.status().possibly_stale != Some(true) || backup.spec.member.is_some() {
+        return Ok(());
     }
-    Ok(())
+    let remedy = match backup.status().revision {
+        // An unsupported image may never write a report, so another backup would be no better, and the way up begins
+        // with this one. The backup's warning says what is unknown.
+        None if cluster.is(reasons::OLD_RELEASE) && cluster.is("Available") => return Ok(()),
+        None if cluster.is("Available") => {
+            "save another, because the Job's report was lost with its pod"
+        }
+        _ => "save another once the cluster has a quorum",
+    };
+    fail(format!(
+        "the backup {} is kept, but may lack acknowledged writes; {remedy}",
+        backup.name()
+    ))
 }
 
 /// Returns the named schedule, or the only one. `what` describes the schedules in errors.
@@ -144,10 +155,26 @@ mod tests {
     fn stale_backup_fails_unless_it_names_its_member() {
         let is_accepted = |member: Option<&str>, is_stale: Option<bool>| {
             let status = json!({"possiblyStale": is_stale});
-            check_current(&object(json!({"spec": {"member": member}, "status": status}))).is_ok()
+            let backup = object(json!({"spec": {"member": member}, "status": status}));
+            check_current(&backup, &object(json!({}))).is_ok()
         };
         assert!(is_accepted(None, None) && is_accepted(Some("demo-0"), Some(true)));
         assert!(!is_accepted(None, Some(true)));
+    }
+
+    #[test]
+    fn old_release_with_a_quorum_needs_no_report() {
+        let is_accepted = |revision: Option<i64>, types: &[&str]| {
+            let time = "2026-01-01T00:00:00Z";
+            let conditions = Vec::from_iter(types.iter().map(|name| {
+                json!({"type": name, "status": "True", "reason": "", "message": "", "lastTransitionTime": time})
+            }));
+            let backup = object(json!({"status": {"possiblyStale": true, "revision": revision}}));
+            check_current(&backup, &object(json!({"status": {"conditions": conditions}}))).is_ok()
+        };
+        assert!(is_accepted(None, &["OldRelease", "Available"]));
+        assert!(!is_accepted(None, &["OldRelease"]) && !is_accepted(None, &["Available"]));
+        assert!(!is_accepted(Some(7), &["OldRelease", "Available"]), "the Job has seen no quorum");
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::backup::archiver::{Form, deployment, pod_annotation};
 use crate::backup::job::runs;
 use crate::backup::observed::{Access, ArchiverPod, Restart, Surroundings};
 use crate::backup::plan::{Action, Answer};
-use crate::backup::state::settings_error;
+use crate::backup::state::{old_release, settings_error};
 use crate::backup::window::{self, Gap, Observation};
 use crate::backup::{job, names, settings};
 use crate::owners::{belongs_to, is_orphan, to_apply};
@@ -88,7 +88,15 @@ pub(super) fn keep(
     }
     new.verification.take_if(|_| schedule.spec.verify.is_none());
     draft.status.continuous = Some(new);
-    Some(location)
+    unproven_image(draft).is_none().then_some(location)
+}
+
+/// Returns the way up, if the image is unsupported and its archiver has stored nothing yet.
+///
+/// Such an image may know no archives, and would then fail each save that names one. So its snapshots stay outside.
+fn unproven_image(draft: &Draft) -> Option<String> {
+    let is_empty = draft.status.continuous.as_ref()?.to.is_none();
+    draft.observed.cluster.as_ref().and_then(old_release).filter(|_| is_empty)
 }
 
 /// Adds the problem of the archiver to the findings.
@@ -102,6 +110,8 @@ pub(super) fn report(draft: &mut Draft) {
     } else {
         draft.health.fail("ArchiverFails", archive.problem.clone());
     }
+    let way_up = unproven_image(draft).filter(|_| archive.problem.is_some());
+    draft.health.warn(way_up.map(|way_up| format!("only snapshots are saved; {way_up}")));
     if archive.to.is_none() {
         draft.health.wait("ArchiverStarting", "the archive has no restorable second yet");
     }

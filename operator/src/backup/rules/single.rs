@@ -19,7 +19,7 @@ use crate::backup::outcome::{Outcome, one_line};
 use crate::backup::plan::{Action, Answers, Decision, Kind, Plan};
 use crate::backup::state::{
     is_complete, is_finished, is_inherited, key_obstacle, lack_of_quorum, lack_of_service,
-    obstacle, revision, settings_error,
+    obstacle, old_release, revision, settings_error,
 };
 use crate::backup::{job, readiness};
 use crate::job_state::{End, JobPhase};
@@ -210,7 +210,12 @@ fn describe_snapshot(status: &mut BackupStatus, report: Report, observed: &Obser
     let is_stale = report.warns_of(WarningKind::PossiblyStale) || report.revision.is_none();
     status.possibly_stale = is_stale.then_some(true);
     let of_job = report.warning_text().as_deref().map(one_line);
-    let warnings = of_job.into_iter().chain(plaintext_warning(observed));
+    let way_up =
+        observed.cluster.as_ref().and_then(old_release).filter(|_| report.revision.is_none());
+    let of_image = way_up.map(|way_up| {
+        format!("the Job has saved the snapshot, but has not reported its revision; {way_up}")
+    });
+    let warnings = [of_job, of_image, plaintext_warning(observed)].into_iter().flatten();
     status.warning = warnings.reduce(|first, second| format!("{first}; {second}"));
     status.cluster_id = report.cluster;
     status.revision = report.revision;

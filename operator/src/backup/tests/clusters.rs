@@ -266,6 +266,18 @@ async fn backup_without_a_report_counts_as_possibly_stale() {
     let status = &site.kube.get(BACKUPS, "silent")["status"];
     assert_eq!([&status["phase"], &status["possiblyStale"]], [&json!("Complete"), &json!(true)]);
     assert!(site.deletions().is_empty(), "such a backup displaces no current one");
+    assert!(status["warning"].is_null());
+}
+
+#[tokio::test]
+async fn backup_of_an_image_without_reports_names_the_way_up() {
+    let site = Site::new(json!({})).await;
+    site.change(CLUSTERS, json!({"image": {"tag": "0.3.0"}})).await;
+    site.start("nightly", "silent");
+    site.end("silent", 0, r#"{"revision": 9, "size": "1 MB"}"#).await;
+    let status = &site.kube.get(BACKUPS, "silent")["status"];
+    assert_eq!(status["phase"], "Complete");
+    assert_says(&status["warning"], "older than release 0.8; raise the tag");
 }
 
 #[tokio::test]
@@ -281,6 +293,31 @@ async fn old_image_saves_backups_but_deletes_none_until_its_upgrade() {
     site.change(CLUSTERS, json!({"jobs": null})).await;
     site.end("old-delete", 0, "{}").await;
     assert!(site.status()["message"].is_null());
+}
+
+#[tokio::test]
+async fn old_image_saves_plain_snapshots_until_its_archiver_works() {
+    let site = Site::new(json!({})).await;
+    let names_archive = || site.cron_pod("nightly").to_string().contains("--archive=");
+    assert!(names_archive());
+    site.change(CLUSTERS, json!({"image": {"tag": "0.1.0"}})).await;
+    assert!(!names_archive());
+
+    let exit = json!({"terminated": {"exitCode": 2, "message": "usage: quorate snapshot"}});
+    let status = json!({"containerStatuses": [{"name": "snapshot", "lastState": exit}]});
+    let metadata = json!({"name": "archiver", "labels": {ARCHIVER_LABEL: "nightly"}});
+    let spec = site.archiver()["template"]["spec"].clone();
+    site.kube.create("pods", json!({"metadata": metadata, "spec": spec, "status": status}));
+    // The operator refreshes the state of an archive only once it is outdated.
+    site.kube.patch(SCHEDULES, "nightly", json!({"status": {"continuous": {"observed": null}}}));
+    site.settle().await;
+    assert_says(&site.message(), "only snapshots are saved");
+    assert_says(&site.message(), "raise the tag");
+
+    let window = json!({"status": {"continuous": {"to": "2026-01-01T00:00:00Z"}}});
+    site.kube.patch(SCHEDULES, "nightly", window);
+    site.settle().await;
+    assert!(names_archive());
 }
 
 #[tokio::test]
