@@ -27,6 +27,7 @@ use crate::cluster::desired::CONTAINER;
 use crate::cluster::secure::names::subject_name;
 use crate::cluster::switches;
 use crate::context::{Context, MANAGER};
+use crate::values::{OLDEST_SUPPORTED, named_release};
 
 const REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "128Mi")];
 
@@ -91,7 +92,7 @@ fn missing_records(
     } else {
         let set = children.set.as_ref().or(children.orphaned_set.as_ref());
         set.and_then(|set| earlier(set, &object.spec)).unwrap_or_else(|| {
-            let mut chosen = new(image, has_fixed_user, choose_switches(children));
+            let mut chosen = new(image, has_fixed_user, choose_switches(object, children));
             chosen.extend(OWN_DOMAIN.clone().map(|domain| (CLUSTER_DOMAIN.to_owned(), domain)));
             chosen
         })
@@ -106,13 +107,17 @@ fn missing_records(
 /// continues an earlier cluster, whose owner may keep history on purpose. That cluster keeps what the PVCs note beside the
 /// member, and no note means "off". A PVC without a member's ID is empty, or has data from a volume snapshot. Such data
 /// may only fit its volume with compression, so it counts as new, like a backup.
-fn choose_switches(children: &Children) -> ConfigSwitches {
+///
+/// An unsupported image ignores the setting of compression. It would take effect in the middle of the upgrade, and a member
+/// that has compressed its store could not go back with the others.
+fn choose_switches(object: &QuorateCluster, children: &Children) -> ConfigSwitches {
     let notes = |key| children.claims.iter().filter_map(move |claim| claim.annotations().get(key));
     if notes(MEMBER_ANNOTATION).next().is_some() {
         let noted = notes(SWITCHES_ANNOTATION).find_map(|text| serde_json::from_str(text).ok());
         return noted.unwrap_or_default();
     }
-    ConfigSwitches { compact_when_full: true, compress: true }
+    let tag = object.spec.pods.image.tag.as_deref().unwrap_or_default();
+    ConfigSwitches { compact_when_full: true, compress: named_release(tag) >= OLDEST_SUPPORTED }
 }
 
 /// Returns the restart request with which the pods were created.
@@ -364,6 +369,8 @@ mod tests {
         assert!(compresses(&new) && compresses(&of_release_0_7(set_to(true))));
         assert!(compresses(&created(backup)) && !compresses(&old) && !compresses(&off));
         assert_eq!(variable(&off), ["true"], "the other switch stays");
+        let with_tag = |tag: &str| compresses(&created(json!({"image": {"tag": tag}})));
+        assert_eq!(["0.7.0", "0.8.0", "latest"].map(with_tag), [false, true, true]);
 
         assert_eq!(template_hash(&created(set_to(true))), template_hash(&new));
         assert_ne!(template_hash(&off), template_hash(&new));
