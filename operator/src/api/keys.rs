@@ -133,8 +133,8 @@ pub(crate) const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
 pub(crate) const REQUESTED_BYTES: &str = "quorate.io/requested-bytes";
 /// On a PVC: the image tag with which its member last answered.
 pub(crate) const TAG_ANNOTATION: &str = "quorate.io/image-tag";
-/// On a PVC: the release with which its member last answered, and the image tag, if that tag is misleading. `0.8` also
-/// stands for later releases.
+/// On a PVC: the release with which its member last answered, and the image tag, unless that tag names the release. `0.8`
+/// also stands for later releases.
 pub(crate) const RELEASE_ANNOTATION: &str = "quorate.io/release";
 /// On a PVC: the settings such as `config.compactWhenFull` that its cluster has on, as JSON. A cluster that adopts the PVC
 /// takes them as its defaults.

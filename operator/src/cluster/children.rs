@@ -15,6 +15,7 @@ use quorate_proto::member_exit::OWN_WRITES_PHRASE;
 
 use super::apply::edits::rules::Edits;
 use super::decide::evidence::{self, Running};
+use super::decide::release::NO_TAG;
 use super::decide::rollback::Mark;
 use super::desired::{CONTAINER, Ports};
 use super::inventory::{Generation, Inventory, Role, Volume};
@@ -30,7 +31,7 @@ use crate::api::keys::{
 use crate::api::v1alpha1::QuorateCluster;
 use crate::owners::{belongs_to, is_left_by};
 use crate::pods;
-use crate::values::{Version, bytes, named_release, tag_of, version};
+use crate::values::{OLDEST_SUPPORTED, Version, bytes, named_release, tag_of, version};
 
 /// The Kubernetes objects of a cluster.
 #[derive(Debug, Default)]
@@ -190,11 +191,23 @@ impl Children {
 
     /// Returns the release behind each tag that a PVC notes as misleading. See [`release_note`].
     pub(crate) fn noted_releases(&self) -> BTreeMap<String, Version> {
-        let noted = self.claims.iter().filter_map(|claim| {
-            let (release, tag) = claim.annotations().get(RELEASE_ANNOTATION)?.split_once(' ')?;
-            Some((tag.to_owned(), version(release)?))
-        });
-        noted.collect()
+        let notes = self.claims.iter().filter_map(noted_release);
+        let misleading = notes.filter(|(tag, release)| *release != named_release(tag));
+        misleading.map(|(tag, release)| (tag.to_owned(), release)).collect()
+    }
+
+    /// Returns whether the cluster has members, and each of their PVCs proves that a supported release has last run on it.
+    pub(crate) fn has_run_supported_release(&self) -> bool {
+        let is_supported = |claim: &PersistentVolumeClaim| {
+            let tag = claim.annotations().get(TAG_ANNOTATION).map_or(NO_TAG, String::as_str);
+            // An older operator updates the tag, and leaves the note as it is.
+            let note = noted_release(claim).filter(|(noted_tag, _)| *noted_tag == tag);
+            note.map(|(_, release)| release).or_else(|| version(tag)) >= Some(OLDEST_SUPPORTED)
+        };
+        let has_member =
+            |claim: &&PersistentVolumeClaim| claim.annotations().contains_key(MEMBER_ANNOTATION);
+        let mut claims = self.claims.iter().filter(has_member).peekable();
+        claims.peek().is_some() && claims.all(is_supported)
     }
 
     /// Returns the part of an observation that needs no response from a member.
@@ -430,10 +443,17 @@ impl Children {
     }
 }
 
-/// Returns the value of [`RELEASE_ANNOTATION`] for a member that has responded. A tag that tells the truth needs no note.
+/// Returns the value of [`RELEASE_ANNOTATION`] for a member that has responded. A tag that names the release needs no note.
 pub(crate) fn release_note(release: Version, tag: &str) -> Option<String> {
     let (major, minor) = release;
-    (release != named_release(tag)).then(|| format!("{major}.{minor} {tag}"))
+    let names_release = version(tag).is_some() && release == named_release(tag);
+    (!names_release).then(|| format!("{major}.{minor} {tag}"))
+}
+
+/// Returns the tag and the release in the [`release_note`] of a PVC.
+fn noted_release(claim: &PersistentVolumeClaim) -> Option<(&str, Version)> {
+    let (release, tag) = claim.annotations().get(RELEASE_ANNOTATION)?.split_once(' ')?;
+    Some((tag, version(release)?))
 }
 
 /// Returns the tag of a container's image.
@@ -610,15 +630,54 @@ mod tests {
         }
     }
 
+    /// Returns the limits of PVCs whose members have responded with these tags and releases.
+    fn limits_after(responses: &[(&str, Option<Version>)]) -> Limits {
+        let claims = responses.iter().enumerate().map(|(ordinal, &(tag, release))| {
+            let mut claim = used_claim("1", "1");
+            claim.metadata.name = Some(format!("data-demo-{ordinal}"));
+            let annotations = claim.annotations_mut();
+            annotations.insert(TAG_ANNOTATION.to_owned(), tag.to_owned());
+            annotations.retain(|_, value| value != NO_TAG);
+            let note = release.and_then(|release| release_note(release, tag));
+            annotations.extend(note.map(|note| (RELEASE_ANNOTATION.to_owned(), note)));
+            claim
+        });
+        Limits::of(&Children { claims: claims.collect(), ..Children::default() }, "")
+    }
+
+    fn is_refused_after(responses: &[(&str, Option<Version>)], tag: &str) -> bool {
+        let mut object = object();
+        object.spec.pods.image.tag = Some(tag.to_owned());
+        let limits = Limits { running: Running::Unknown, ..limits_after(responses) };
+        validate(&object, limits).desired.is_refused
+    }
+
     #[test]
     fn noted_release_limits_versions_if_the_tag_names_none() {
-        let mut claim = used_claim("1", "1");
-        let note = release_note((0, 5), "latest").unwrap();
-        claim.annotations_mut().insert(TAG_ANNOTATION.to_owned(), "latest".to_owned());
-        claim.annotations_mut().insert(RELEASE_ANNOTATION.to_owned(), note);
-        let children = Children { claims: vec![claim], ..Children::default() };
-        assert_eq!(Limits::of(&children, "").version, Some((0, 5)));
-        assert_eq!([release_note((0, 8), "latest"), release_note((0, 8), "0.9.0")], [None, None]);
+        assert_eq!(limits_after(&[("latest", Some((0, 5)))]).version, Some((0, 5)));
+        assert_eq!(release_note(OLDEST_SUPPORTED, "0.9.0"), None);
+    }
+
+    #[test]
+    fn old_tag_is_refused_after_a_supported_release_under_any_name() {
+        let supported = Some(OLDEST_SUPPORTED);
+        for ran in ["latest", NO_TAG] {
+            let is_refused = |tag| is_refused_after(&[(ran, supported)], tag);
+            assert_eq!(["0.7.0", "0.8.0", "0.9.0"].map(is_refused), [true, false, false], "{ran}");
+        }
+        // These clusters may still have the release 0.7, or have numbers of their own.
+        for other in
+            [("latest", None), ("latest", Some((0, 7))), ("0.7.0", None), ("0.6.0", supported)]
+        {
+            assert!(!is_refused_after(&[("latest", supported), other], "0.7.0"), "{other:?}");
+        }
+    }
+
+    #[test]
+    fn own_number_may_go_back_by_one() {
+        let is_refused = |release, tag| is_refused_after(&[("0.5.0", Some(release))], tag);
+        assert!(!is_refused(OLDEST_SUPPORTED, "0.4.0") && is_refused(OLDEST_SUPPORTED, "0.3.0"));
+        assert!(is_refused((0, 5), "0.4.0") && is_refused((0, 7), "0.4.0"));
     }
 
     #[test]

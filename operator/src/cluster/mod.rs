@@ -125,13 +125,13 @@ async fn run_phases(
     // Observe: ask the members, with the certificates that the Secrets have now.
     let members = security.connect(&subject.children);
     let mut seen = observe::members(pass, &subject, &members).await;
+    observe::releases::add(&subject, &context.member_image, &mut seen);
 
     // Secure: the ports complete the template of the next pod, which tells whether a roll is due.
     security.renew(context, &subject, &seen).await;
     observe::port_gates(client, &subject, security.switches, &members, &mut seen).await?;
     subject.cluster = security.choose_ports(&subject, &seen);
     let subject = &subject;
-    observe::releases::add(subject, &context.member_image, &mut seen);
     observe::connections_and_disks(subject, security.switches, &members, &mut seen).await;
 
     // Apply.

@@ -132,8 +132,8 @@ impl Site {
         }
         observed.has_quorum = true;
 
-        subject.cluster = security.choose_ports(&subject, &seen);
         observe::releases::add(&subject, &self.context.member_image, &mut seen);
+        subject.cluster = security.choose_ports(&subject, &seen);
         plan(&subject.cluster.desired, &seen.observed, Timestamp::now())
     }
 }

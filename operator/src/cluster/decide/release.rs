@@ -3,7 +3,8 @@
 //! The evidence for a removal or a recovery relies on what members report and refuse. Older members lack some of that. For
 //! example, a member before 0.6 does not say that its disk was rolled back, so the operator would delete the intact PVCs of
 //! its peers. So while a pod has an old image, [`admit`] holds back each step that could lose data. Restarts, growth and
-//! hibernation go on, because an upgrade needs them, and none of them discards a copy of the data.
+//! hibernation go on, because an upgrade needs them, and none of them discards a copy of the data. The first TLS
+//! settings wait too, in `secure::progress`, because an old member may exit on them.
 //!
 //! There are two ways up. A rolling update raises the version by one minor release, and needs healthy members. A *full
 //! stop* needs nothing, and may skip releases: the user hibernates the cluster, and all members wake with the new image.

@@ -23,7 +23,7 @@ use crate::cluster::secure::settings;
 use crate::cluster::sizing;
 use crate::cluster::switches;
 use crate::pods::pod_error;
-use crate::values::{OLDEST_SUPPORTED, Version, duration, hash};
+use crate::values::{OLDEST_SUPPORTED, Version, duration, hash, too_old, version};
 
 /// The server refuses shorter election timeouts.
 const HEARTBEATS_PER_ELECTION_MIN: u32 = 5;
@@ -38,6 +38,10 @@ pub(crate) struct Limits {
     /// The lowest version that the members last ran, which is the version of the cluster.
     pub(crate) version: Option<Version>,
     pub(crate) running: Running,
+    /// Whether a supported release has last run on the PVC of each member, whatever its tag was.
+    pub(crate) is_supported: bool,
+    /// Whether such a release has run under a tag that names an older one.
+    pub(crate) has_own_numbers: bool,
     pub(crate) quota: QuotaFacts,
     /// The UIDs of the clusters from which the PVCs were adopted.
     pub(crate) adopted_from: Vec<String>,
@@ -49,6 +53,7 @@ impl Limits {
     pub(crate) fn of(children: &Children, uid: &str) -> Self {
         let formers =
             children.claims.iter().filter_map(|claim| claim.annotations().get(ADOPTED_FROM));
+        let noted = children.noted_releases().into_values().max();
         // Members refuse a distant peer, so a roll must not skip a release even if the PVCs name no version. That happens
         // with an old image called `latest`, and with the PVCs of the operator 0.1, which noted no tag.
         let old_release = || {
@@ -56,7 +61,6 @@ impl Limits {
                 Running::AtLeast(lowest) if children.has_data() => Some(lowest),
                 _ => None,
             };
-            let noted = children.noted_releases().into_values().max();
             noted.or(running).filter(|release| *release < OLDEST_SUPPORTED)
         };
         Self {
@@ -65,9 +69,35 @@ impl Limits {
             version: evidence::cluster_version(children.observed_claims(uid).values())
                 .or_else(old_release),
             running: children.running,
+            is_supported: children.has_run_supported_release(),
+            has_own_numbers: noted >= Some(OLDEST_SUPPORTED),
             quota: QuotaFacts::of(children, uid),
             adopted_from: formers.cloned().collect(),
         }
+    }
+
+    /// Returns why the members cannot change to an image tag.
+    fn refuse_tag(&self, tag: &str) -> Option<String> {
+        let desired = version(tag)?;
+        let Some(ran) = self.version else {
+            // The members ran a tag such as `latest`, or a digest.
+            let leaves_support = self.is_supported && desired < OLDEST_SUPPORTED;
+            return (leaves_support && !self.has_own_numbers).then(|| {
+                format!(
+                    "{}, but the members have run a later one; set a later image.tag, or a tag without a version if \
+                     this number is your own",
+                    too_old(tag)
+                )
+            });
+        };
+        // A release writes only what the release before it reads, as the upgrade tests show. But the operator knows that
+        // only of its own release, and it leads no cluster to a release that it does not support. A user's own number does
+        // not tell the release, so it may go back by one too. If that is too far, the roll stops at the first pod, which
+        // keeps its PVC.
+        let (major, minor) = ran;
+        let former = (major, minor.saturating_sub(1));
+        let may_go_back = former == OLDEST_SUPPORTED || self.has_own_numbers;
+        self.running.refuse(tag, if desired < ran && may_go_back { former } else { ran })
     }
 }
 
@@ -79,7 +109,7 @@ pub(crate) fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         .inspect_err(|error| validation_errors.push(error.clone()))
         .unwrap_or_default();
     let tag = spec.pods.image.tag.as_deref().unwrap_or_default();
-    validation_errors.extend(limits.version.and_then(|data| limits.running.refuse(tag, data)));
+    validation_errors.extend(limits.refuse_tag(tag));
     validation_errors.extend(settings::errors(
         &object.name_any(),
         spec,
@@ -309,6 +339,25 @@ mod tests {
             let config = json!({"autoCompaction": {"mode": mode, "retention": retention}});
             let flags = flags(&serde_json::from_value(config).unwrap(), 1).unwrap();
             assert_eq!(flags[2], format!("--auto-compaction-retention={flag}"));
+        }
+    }
+
+    #[test]
+    fn rollback_goes_only_to_the_last_release() {
+        for (tag, ran, is_refused) in [
+            ("0.8.0", (0, 9), false),
+            ("0.9.0", (0, 9), false),
+            ("0.10.0", (0, 9), false),
+            ("0.7.0", (0, 9), true),
+            ("0.7.0", (0, 8), true),
+            ("0.1.0", (0, 2), true),
+            // A roll from 0.7 that has not ended can be taken back.
+            ("0.7.0", (0, 7), false),
+            // This operator cannot know what a later version writes.
+            ("0.9.0", (0, 10), true),
+        ] {
+            let limits = Limits { version: Some(ran), ..Limits::default() };
+            assert_eq!(limits.refuse_tag(tag).is_some(), is_refused, "{tag} {ran:?}");
         }
     }
 

@@ -225,7 +225,7 @@ impl Security {
         Some(format!("{bundle} CA: stage {stage}; waiting for {awaited}"))
     }
 
-    /// Returns the desired state with the ports of the next pod. Unlike the state from `prepare`, it allows a rollback.
+    /// Returns the desired state with the ports of the next pod.
     pub(crate) fn choose_ports(&mut self, subject: &Subject, seen: &Observation) -> Cluster {
         let Subject { object, children, cluster } = subject;
         let spec = &cluster.spec;
@@ -233,7 +233,6 @@ impl Security {
             self.switches.admit_passwords(spec);
         }
         let mut limits = Limits::of(children, &cluster.uid);
-        limits.version = limits.version.map(|ran| settings::data_version(spec, ran));
         limits.quota.is_restored |= seen.start.bootstrap.may_have_restored();
         let settled = validate(object, limits);
         let ports = self.switches.next(self.progress(cluster, seen).gates());

@@ -23,7 +23,7 @@ pub(crate) struct Switch {
 /// The facts that a switch waits for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gates {
-    /// The certificates exist.
+    /// The certificates exist, and the image can use them.
     pub(crate) may_start: bool,
     /// All members and backup Jobs dial as [`Switch::dials_tls`] says.
     pub(crate) have_dialers_moved: bool,

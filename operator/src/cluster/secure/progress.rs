@@ -4,7 +4,7 @@ use super::ports::{Gates, Schemes, Switch};
 use super::settings::Switches;
 use crate::api::reasons;
 use crate::api::v1alpha1::AuthStatus;
-use crate::cluster::decide::wait::Wait;
+use crate::cluster::decide::wait::{Wait, old_release};
 use crate::cluster::desired::Cluster;
 use crate::cluster::observed::{Member, Observed};
 use crate::cluster::replies::{Refusal, Replies};
@@ -42,7 +42,20 @@ impl Progress<'_> {
             && self.unmoved.is_none()
             && self.misnamed().is_none()
             && !self.replies.has_stale_peers();
-        Gates { may_start: self.has_files, have_dialers_moved: is_unformed || have_moved }
+        Gates {
+            may_start: self.has_files && !self.awaits_upgrade(),
+            have_dialers_moved: is_unformed || have_moved,
+        }
+    }
+
+    /// Returns whether the first TLS settings must wait for a supported release, because an older image may exit on them.
+    ///
+    /// The wait lasts until each member has responded with its new image, so that the two rolls do not mix. An image that
+    /// already runs with TLS on one port, or that has auth, has proved that it knows the settings.
+    fn awaits_upgrade(&self) -> bool {
+        let is_old = self.observed.risks.old_tag.is_some() || self.observed.changes.needs_full_stop;
+        let knows_tls = self.switches.any(|switch| switch.highest.has_tls()) || self.is_unlocking();
+        is_old && !knows_tls
     }
 
     fn is_unformed(&self) -> bool {
@@ -113,6 +126,11 @@ impl Progress<'_> {
         let is_switching = self.switches.any(|switch| !switch.is_done());
         Some(if let Some(problem) = self.problem {
             blocked(reasons::CERTIFICATE_PROBLEM, problem)
+        } else if let Some(tag) = &self.observed.risks.old_tag
+            && is_switching
+            && self.awaits_upgrade()
+        {
+            blocked(reasons::OLD_RELEASE, old_release("does not turn TLS on", tag))
         } else if self.switches.any(Switch::waits_for_dialers) {
             let unmoved = match self.replies.has_stale_peers() {
                 true => "a connection between members (see their logs)",

@@ -7,7 +7,7 @@ use crate::api::keys::ROTATE_CA;
 use crate::api::v1alpha1::{
     Auth, AuthStatus, ClientAuth, ClusterSpec, PeerTls, Tls, TlsMode, TlsSecrets,
 };
-use crate::values::{OLDEST_SUPPORTED, Version, duration, is_object_name, version};
+use crate::values::{duration, is_object_name};
 
 const OVERLAP_DEFAULT: &str = "720h";
 
@@ -98,17 +98,6 @@ impl Switches {
         let is_cert_optional = self.is_cert_optional && client.has_tls();
         Ports { client, peer: self.peer.next(gates), is_cert_optional }
     }
-}
-
-/// Returns the version from which a change of the tag counts, for members that last ran the version `ran`.
-///
-/// A release writes only what the release before it reads, as the upgrade tests show. But the operator knows that only
-/// of its own release, and it leads no cluster to a release that it does not support.
-pub(crate) fn data_version(spec: &ClusterSpec, ran: Version) -> Version {
-    let (major, minor) = OLDEST_SUPPORTED;
-    let desired = spec.pods.image.tag.as_deref().and_then(version);
-    let goes_back = desired.is_some_and(|desired| desired < ran);
-    if goes_back && ran == (major, minor + 1) { OLDEST_SUPPORTED } else { ran }
 }
 
 /// Returns `tls.caOverlap` in seconds.

@@ -13,8 +13,7 @@ use crate::cluster::observed::{Claim, Disk, Id, Member, Observed, Pod, Report, S
 use crate::cluster::replies::{Refusal, Replies};
 use crate::cluster::secure::ports::Gates;
 use crate::cluster::secure::progress::Progress;
-use crate::cluster::secure::settings::{Current, Switches, data_version};
-use crate::values::refuse_version;
+use crate::cluster::secure::settings::{Current, Switches};
 
 const SECURE: Ports = Ports { client: Schemes::Tls, peer: Schemes::Tls, is_cert_optional: false };
 
@@ -195,6 +194,31 @@ fn switch_to_tls_restarts_each_member_twice() {
 }
 
 #[test]
+fn old_release_gets_its_first_tls_only_after_its_upgrade() {
+    let mut world = World::new();
+    world.cluster = spec("0.8.0", &json!({"mode": "Operator"}));
+    world.observed.risks.old_tag = Some("0.1.0".to_owned());
+    world.observed.changes.needs_full_stop = true;
+    assert_eq!(world.finish(), (0, "OldRelease"));
+
+    // The pods have the new image, but the PVCs do not note that yet.
+    world.observed.risks.old_tag = None;
+    assert_eq!(world.finish(), (0, "SwitchingTls"));
+    world.observed.changes.needs_full_stop = false;
+    assert_eq!(world.finish(), (6, ""));
+}
+
+#[test]
+fn old_release_with_tls_between_members_gets_it_for_clients_too() {
+    let mut world = World::new();
+    world.cluster = spec("0.8.0", &json!({"mode": "Disabled", "peers": "Required"}));
+    world.finish();
+    world.cluster = spec("0.8.0", &json!({"mode": "Operator"}));
+    world.observed.risks.old_tag = Some("0.7.0".to_owned());
+    assert_eq!(world.finish(), (6, ""));
+}
+
+#[test]
 fn failing_peer_tls_stops_a_reversible_switch() {
     let mut world = World::new();
     world.cluster = spec("0.9.0", &json!({"mode": "Disabled", "peers": "Required"}));
@@ -295,24 +319,5 @@ fn auth_stays_until_pods_require_certificates() {
         let in_play = &[SECURE, Ports { is_cert_optional, ..SECURE }];
         let switches = Switches::from_spec(&spec, Current { in_play, ..Current::default() });
         assert_eq!(switches.may_switch_auth(false), !is_cert_optional);
-    }
-}
-
-#[test]
-fn rollback_goes_only_to_the_last_release() {
-    for (tag, ran, is_refused) in [
-        ("0.8.0", (0, 9), false),
-        ("0.9.0", (0, 9), false),
-        ("0.10.0", (0, 9), false),
-        ("0.7.0", (0, 9), true),
-        ("0.7.0", (0, 8), true),
-        ("0.1.0", (0, 2), true),
-        // A roll from 0.7 that has not ended can be taken back.
-        ("0.7.0", (0, 7), false),
-        // This operator cannot know what a later version writes.
-        ("0.9.0", (0, 10), true),
-    ] {
-        let version = data_version(&spec(tag, &json!({"mode": "Disabled"})).spec, ran);
-        assert_eq!(refuse_version(tag, version).is_some(), is_refused, "{tag} {ran:?}");
     }
 }
