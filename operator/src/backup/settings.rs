@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use crate::api::reasons;
 use crate::api::v1alpha1::{Image, PodAdditions, PodSettings, QuorateCluster, Scheduling};
 use crate::cluster::backend_quota::rule::{FORMER_DEFAULT_BYTES, expected_quota_bytes};
-use crate::values::{bytes, refuse_version, version};
+use crate::values::{OLDEST_SUPPORTED, bytes, named_release, refuse_version, version};
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 const REQUESTS: [(&str, &str); 2] = [("cpu", "10m"), ("memory", "64Mi")];
@@ -121,8 +121,9 @@ fn inherited(cluster: &QuorateCluster) -> PodSettings {
     let mut settings = cluster.pod_settings();
     let PodSettings { image, resources, scheduling, pod_template } = &mut settings;
     // The members do not run a refused tag, and it may not know their flags.
-    if let Some(tag) = tag_instead_of_refused(cluster) {
-        image.tag = Some(tag.clone());
+    // Members that run a digest report no version, so their Jobs then get the default tag.
+    if has_refused_tag(cluster) {
+        image.tag = cluster.status.as_ref().and_then(|status| status.version.clone());
     }
     // A Job needs less memory than a member with the same keys, so the limits stay.
     resources.requests = Some(BTreeMap::from(
@@ -141,16 +142,21 @@ fn inherited(cluster: &QuorateCluster) -> PodSettings {
     settings
 }
 
-/// Returns the tag that the members run, if the spec is refused and its tag is older or skips a version.
+/// Returns whether the spec is refused, and its tag is older than the members' or skips a version.
 ///
-/// Only the operator's verdict tells an allowed rollback from a refused one, because that depends on the data and on TLS.
+/// Only the operator's verdict tells an allowed downgrade from a refused one, because that depends on the data.
 /// Every release writes the reason and the version that this function reads.
-fn tag_instead_of_refused(cluster: &QuorateCluster) -> Option<&String> {
-    let status = cluster.status.as_ref()?;
-    let running = status.version.as_ref()?;
+fn has_refused_tag(cluster: &QuorateCluster) -> bool {
+    let (Some(status), Some(tag)) = (&cluster.status, &cluster.spec.pods.image.tag) else {
+        return false;
+    };
     let is_refused = status.conditions.iter().any(|it| it.reason == reasons::SPEC_REFUSED);
-    let refusal = refuse_version(cluster.spec.pods.image.tag.as_ref()?, version(running)?);
-    (is_refused && refusal.is_some()).then_some(running)
+    let is_unfit = match status.version.as_deref().and_then(version) {
+        Some(running) => refuse_version(tag, running).is_some(),
+        // The members run a tag such as `latest`, or a digest.
+        None => named_release(tag) < OLDEST_SUPPORTED,
+    };
+    is_refused && is_unfit
 }
 
 /// Such a variable would conflict with the Job's flags, or send the backup to another server.
@@ -253,14 +259,17 @@ mod tests {
 
     #[test]
     fn jobs_avoid_a_refused_tag() {
-        for (tag, reason, expected) in [
-            ("0.6.0", "SpecRefused", "0.4.1"),
-            ("0.1.0", "SpecRefused", "0.4.1"),
+        for (running, tag, reason, expected) in [
+            (Some("0.4.1"), "0.6.0", "SpecRefused", Some("0.4.1")),
+            (Some("0.4.1"), "0.1.0", "SpecRefused", Some("0.4.1")),
+            (Some("latest"), "0.2.0", "SpecRefused", Some("latest")),
+            (None, "0.2.0", "SpecRefused", None),
             // Another field is wrong.
-            ("0.5.0", "SpecRefused", "0.5.0"),
-            ("stable", "SpecRefused", "stable"),
-            // The rollback is allowed.
-            ("0.3.0", "RestartingMember", "0.3.0"),
+            (Some("0.4.1"), "0.5.0", "SpecRefused", Some("0.5.0")),
+            (Some("0.4.1"), "stable", "SpecRefused", Some("stable")),
+            (Some("latest"), "0.9.0", "SpecRefused", Some("0.9.0")),
+            // The downgrade is allowed.
+            (Some("0.4.1"), "0.3.0", "RestartingMember", Some("0.3.0")),
         ] {
             let mut cluster = cluster(json!({"image": {"tag": tag}}));
             let ready = json!({
@@ -268,8 +277,8 @@ mod tests {
                 "lastTransitionTime": "2026-01-01T00:00:00Z",
             });
             cluster.status =
-                serde_json::from_value(json!({"version": "0.4.1", "conditions": [ready]})).unwrap();
-            assert_eq!(image(&cluster).tag.as_deref(), Some(expected), "{tag} {reason}");
+                serde_json::from_value(json!({"version": running, "conditions": [ready]})).unwrap();
+            assert_eq!(image(&cluster).tag.as_deref(), expected, "{running:?} {tag} {reason}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Turns the spec into targets for both ports, and finds validation errors in TLS, auth and downgrades, without I/O.
+//! Turns the spec into targets for both ports, and finds validation errors in TLS and auth, without I/O.
 
 use super::certificates::OWN_SECRETS;
 use super::names::subject_name;
