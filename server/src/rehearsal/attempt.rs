@@ -166,7 +166,7 @@ impl<'a, 'b> Attempt<'a, 'b> {
     fn replay(&mut self) -> Result<bool, Stop> {
         let deadline = Instant::now() + REPLAY_TIME;
         while Instant::now() < deadline {
-            let Some(entry) = self.wal.next()? else { return Ok(true) };
+            let Some(entry) = self.wal.next_entry()? else { return Ok(true) };
             self.apply(&entry)?;
             if self.store.is_flush_due() {
                 self.rehearsal.dir.check_space(self.store.view.unflushed_bytes())?;

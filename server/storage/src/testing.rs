@@ -7,6 +7,8 @@
 //! A file system from [`TestFs::recording`] also records all changes. Then [`TestFs::crash_before_each_change`]
 //! can simulate a power failure before each of them.
 
+#![allow(clippy::unwrap_used, reason = "only tests run this file, also those of other crates")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};

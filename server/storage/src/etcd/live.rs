@@ -194,7 +194,7 @@ impl LiveWal {
     }
 
     /// Returns the next committed entry, or `None` until the WAL has such an entry.
-    pub fn next(&mut self) -> Result<Option<Entry>, FollowError> {
+    pub fn next_entry(&mut self) -> Result<Option<Entry>, FollowError> {
         while self.taken_index >= self.commit_index {
             match self.cursor.next()? {
                 None => return Ok(None),
@@ -402,7 +402,7 @@ mod tests {
 
     /// Returns index and term of the entries that are ready.
     fn ready(wal: &mut LiveWal) -> Result<Vec<(u64, u64)>, String> {
-        let entries = std::iter::from_fn(|| wal.next().transpose());
+        let entries = std::iter::from_fn(|| wal.next_entry().transpose());
         entries
             .map(|entry| entry.map(|it| (it.index, it.term)).map_err(|gap| gap.to_string()))
             .collect()
@@ -439,7 +439,7 @@ mod tests {
         for (index, term, is_gap) in [(2, 1, false), (2, 2, true), (9, 1, true)] {
             let mut writer = Writer::new();
             writer.entry(1, 1).entry(2, 1).snapshot(index, term).commit(index);
-            let first = writer.follow(0).next();
+            let first = writer.follow(0).next_entry();
             assert_eq!(matches!(first, Err(FollowError::Gap { .. })), is_gap, "{index}, {term}");
             writer.entry(index + 1, 3).commit(index + 1);
             assert_eq!(ready(&mut writer.follow(index)), Ok(vec![(index + 1, 3)]));
