@@ -121,9 +121,13 @@ fn inherited(cluster: &QuorateCluster) -> PodSettings {
     let mut settings = cluster.pod_settings();
     let PodSettings { image, resources, scheduling, pod_template } = &mut settings;
     // The members do not run a refused tag, and it may not know their flags.
-    // Members that run a digest report no version, so their Jobs then get the default tag.
     if has_refused_tag(cluster) {
-        image.tag = cluster.status.as_ref().and_then(|status| status.version.clone());
+        match cluster.status.as_ref().and_then(|status| status.version.clone()) {
+            Some(running) => image.tag = Some(running),
+            // The members run a digest, which the status does not name. The spec's repository may lack the default tag, so
+            // the Jobs get the whole default image.
+            None => *image = cluster.recorded_image(),
+        }
     }
     // A Job needs less memory than a member with the same keys, so the limits stay.
     resources.requests = Some(BTreeMap::from(
@@ -220,6 +224,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::api::keys::IMAGE;
 
     fn cluster(mut spec: Value) -> QuorateCluster {
         spec["storage"] = json!({"size": "8Gi"});
@@ -260,25 +265,31 @@ mod tests {
     #[test]
     fn jobs_avoid_a_refused_tag() {
         for (running, tag, reason, expected) in [
-            (Some("0.4.1"), "0.6.0", "SpecRefused", Some("0.4.1")),
-            (Some("0.4.1"), "0.1.0", "SpecRefused", Some("0.4.1")),
-            (Some("latest"), "0.2.0", "SpecRefused", Some("latest")),
-            (None, "0.2.0", "SpecRefused", None),
+            (Some("0.4.1"), "0.6.0", "SpecRefused", "0.4.1"),
+            (Some("0.4.1"), "0.1.0", "SpecRefused", "0.4.1"),
+            (Some("latest"), "0.2.0", "SpecRefused", "latest"),
+            // The members run a digest.
+            (None, "0.2.0", "SpecRefused", "default"),
             // Another field is wrong.
-            (Some("0.4.1"), "0.5.0", "SpecRefused", Some("0.5.0")),
-            (Some("0.4.1"), "stable", "SpecRefused", Some("stable")),
-            (Some("latest"), "0.9.0", "SpecRefused", Some("0.9.0")),
+            (Some("0.4.1"), "0.5.0", "SpecRefused", "0.5.0"),
+            (Some("0.4.1"), "stable", "SpecRefused", "stable"),
+            (Some("latest"), "0.9.0", "SpecRefused", "0.9.0"),
             // The downgrade is allowed.
-            (Some("0.4.1"), "0.3.0", "RestartingMember", Some("0.3.0")),
+            (Some("0.4.1"), "0.3.0", "RestartingMember", "0.3.0"),
         ] {
-            let mut cluster = cluster(json!({"image": {"tag": tag}}));
+            let mut cluster = cluster(json!({"image": {"repository": "own", "tag": tag}}));
+            let recorded = json!({"repository": "quorate", "tag": "default"}).to_string();
+            cluster.metadata.annotations = Some(BTreeMap::from([(IMAGE.to_owned(), recorded)]));
             let ready = json!({
                 "type": "Ready", "status": "False", "reason": reason, "message": "",
                 "lastTransitionTime": "2026-01-01T00:00:00Z",
             });
             cluster.status =
                 serde_json::from_value(json!({"version": running, "conditions": [ready]})).unwrap();
-            assert_eq!(image(&cluster).tag.as_deref(), expected, "{running:?} {tag} {reason}");
+            let found = image(&cluster);
+            assert_eq!(found.tag.as_deref(), Some(expected), "{running:?} {tag} {reason}");
+            let repository = if running.is_some() { "own" } else { "quorate" };
+            assert_eq!(found.repository.as_deref(), Some(repository), "{running:?} {tag} {reason}");
         }
     }
 

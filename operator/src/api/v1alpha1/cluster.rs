@@ -134,8 +134,13 @@ impl QuorateCluster {
 
     /// Returns the image of the members.
     pub(crate) fn image(&self) -> Image {
-        let chosen = self.annotations().get(IMAGE).and_then(|text| serde_json::from_str(text).ok());
-        self.spec.pods.image.clone().or(chosen.unwrap_or_default())
+        self.spec.pods.image.clone().or(self.recorded_image())
+    }
+
+    /// Returns the default image that the operator chose when the cluster was new.
+    pub(crate) fn recorded_image(&self) -> Image {
+        let text = self.annotations().get(IMAGE);
+        text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 
     /// Returns the defaults that the operator chose when the cluster was new.
