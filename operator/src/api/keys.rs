@@ -124,7 +124,7 @@ pub(crate) const HASHED_QUOTA: &str = "quorate.io/hashed-quota";
 pub(crate) const DELIVERED_QUOTA: &str = "quorate.io/delivered-quota";
 /// On a PVC: the quota of its cluster, and whether the operator has derived it, as JSON. A derived quota never falls below a derived record.
 pub(crate) const QUOTA_RECORD: &str = "quorate.io/backend-quota";
-/// On a PVC: its member has last responded as a release before 0.9, which needs a restart for another quota.
+/// On a PVC: its member has last responded as a release that needs a restart for another quota.
 pub(crate) const QUOTA_BY_FLAG: &str = "quorate.io/quota-by-flag";
 /// On a PVC: the member that stored its data there.
 pub(crate) const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
@@ -133,8 +133,8 @@ pub(crate) const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
 pub(crate) const REQUESTED_BYTES: &str = "quorate.io/requested-bytes";
 /// On a PVC: the image tag with which its member last answered.
 pub(crate) const TAG_ANNOTATION: &str = "quorate.io/image-tag";
-/// On a PVC: the release with which its member last answered, and the image tag, unless that tag names the release. `0.8`
-/// also stands for later releases.
+/// On a PVC: the release with which its member last answered, and the image tag, unless that tag names the release. The
+/// oldest supported release also stands for later ones.
 pub(crate) const RELEASE_ANNOTATION: &str = "quorate.io/release";
 /// On a PVC: the settings such as `config.compactWhenFull` that its cluster has on, as JSON. A cluster that adopts the PVC
 /// takes them as its defaults.
@@ -192,7 +192,7 @@ pub(crate) const SCRATCH: &str = "quorate.io/scratch-mib";
 /// On an archiver's pod: the resource version of the Secret with its key. A change restarts the archiver.
 pub(crate) const KEY_VERSION: &str = "quorate.io/key-version";
 /// On an archiver's pod: the resource versions of the Secrets with its credentials, as JSON. A change restarts the archiver.
-/// Until the first change, an archiver that an older operator has started has them on its Deployment.
+/// If the pod lacks the annotation, its Deployment has it until the first change.
 pub(crate) const CREDENTIAL_VERSIONS: &str = "quorate.io/credential-versions";
 /// On an archiver: an admission policy has refused its pod, or has made the root file system read-only. So the operator
 /// now gives the pod a read-only root, and an `emptyDir` for its temporary files.

@@ -172,7 +172,7 @@ pub(crate) struct Storage {
     /// Size of each member's PVC. It may grow, never shrink. The quota follows it, unless `config.quotaBytes` is set.
     pub(crate) size: Quantity,
     /// Lets the PVCs grow up to this size, and makes `size` a minimum. They double whenever the live data has reached
-    /// half of their quota. Needs version 0.9 in `image`, and a StorageClass that expands volumes. Default: no growth.
+    /// half of their quota. Needs a StorageClass that expands volumes. Default: no growth.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) max_size: Option<Quantity>,
     /// StorageClass of the PVCs. Default: the default class of the Kubernetes cluster. A change applies to new PVCs only.
@@ -194,7 +194,7 @@ pub(crate) enum OnDelete {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Config {
     /// Size of the data after which writes are refused. `storage.size` should be five times as much. A change restarts no
-    /// member of version 0.9 or later. Default: a fifth of the smallest volume, and at least 2Gi from 8Gi on.
+    /// member. Default: a fifth of the smallest volume, and at least 2Gi from 8Gi on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) quota_bytes: Option<Quantity>,
     pub(crate) auto_compaction: AutoCompaction,

@@ -61,7 +61,7 @@ pub struct ClusterStatus {
     /// `Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`,
     /// `OutOfMemory`, `SlowDisk`, `SmallStorage`, `Stalled`, `StorageLimited` and `TemplateEdited` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone.
     /// `bootstrap.fromNewest` adds `Recoverable`. A new cluster is `Withheld` while its backups may have newer data.
-    /// `OldRelease` is true while the members or the backup Jobs have an image before 0.8.
+    /// `OldRelease` is true while the members or the backup Jobs have an image that the operator no longer supports.
     pub(crate) conditions: Vec<Condition>,
     /// The requests in the cluster's annotations. A script can wait for its request to appear in `completed`.
     #[serde(skip_serializing_if = "RequestsStatus::is_empty")]
