@@ -1,7 +1,7 @@
 //! The reasons in a cluster's conditions on which the plugin or the backups act.
 //!
 //! The writer and the reader of a reason use the same constant. Either may be the newer one, so no text ever changes.
-//! `docs/kubernetes/failure-modes.md` explains the reasons.
+//! The manual has no list of the reasons, so each message must give its cause and its remedy.
 
 pub(crate) const ACCESS_DENIED: &str = "AccessDenied";
 pub(crate) const APPLY_FAILED: &str = "ApplyFailed";

@@ -244,7 +244,10 @@ fn missed_run(found: &ObservedCronJob, now: Timestamp) -> Option<String> {
         .or(cron_job.creation_timestamp())?
         .0;
     if let Some((_, warning)) = found.warning.as_ref().filter(|(time, _)| *time > last) {
-        return Some(format!("the CronJob {name} starts no Job: {warning}"));
+        return Some(format!(
+            "the CronJob {name} starts no Job: {warning}; let your ResourceQuota or admission policy allow the Job, or \
+             adapt spec.jobs of the cluster"
+        ));
     }
     let Some(gap_s) = found.gap_s else {
         return Some(format!(

@@ -259,6 +259,8 @@ fn suspend(draft: &mut Draft, cause: Suspension) {
         }
     }
     let is_intended = cluster.as_ref().is_some_and(|it| is_asleep(it) || !has(it, "Degraded"));
+    let until_it_serves =
+        |cause: &str| format!("suspended: {cause}; backups resume once it serves");
     match cause {
         Suspension::Key(cause) => {
             draft.health.fail("SpecRefused", Some(format!("suspended: {cause}")));
@@ -268,10 +270,10 @@ fn suspend(draft: &mut Draft, cause: Suspension) {
         }
         Suspension::Cluster(cause) if is_intended => {
             draft.health.wait("WaitingForCluster", &cause);
-            draft.health.remarks.push(format!("suspended: {cause}"));
+            draft.health.remarks.push(until_it_serves(&cause));
         }
         Suspension::Cluster(cause) => {
-            draft.health.fail("WaitingForCluster", Some(format!("suspended: {cause}")));
+            draft.health.fail("WaitingForCluster", Some(until_it_serves(&cause)));
         }
     }
 }

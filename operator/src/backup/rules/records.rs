@@ -147,7 +147,8 @@ pub(super) fn stalled_save(draft: &Draft, backups: &[QuorateBackup]) -> Option<S
 pub(super) fn failed_save(backups: &[&QuorateBackup]) -> Option<String> {
     let latest = backups.iter().find(|it| has_ended(it)).filter(|it| !is_saved(it))?;
     let reason = latest.status.as_ref()?.message.as_deref().unwrap_or_default();
-    Some(format!("the backup {} failed: {reason}", latest.name_any()))
+    let name = latest.name_any();
+    Some(format!("the backup {name} failed: {reason}; see `kubectl logs job/{name}`"))
 }
 
 pub(super) fn warning_of_save(backup: &QuorateBackup) -> Option<String> {

@@ -344,14 +344,20 @@ impl Pruner<'_, '_> {
             self.draft.plan.require(Action::note(backup, json!({"deletionProblem": found})));
         }
         let name = backup.name_any();
-        found.or(known).map(|reason| format!("the old backup {name} cannot be deleted: {reason}"))
+        let reason = found.or(known)?;
+        Some(format!(
+            "the old backup {name} cannot be deleted: {reason}; the target grows meanwhile, so check that the credentials \
+             may delete"
+        ))
     }
 
     /// Deletes the record of a deleted snapshot. Publishes the warning of the deletion, and returns its full text.
     fn forget(&mut self, backup: &QuorateBackup, warning: Option<String>) -> Option<String> {
         let (name, plan) = (backup.name_any(), &mut self.draft.plan);
-        let warning =
-            warning.map(|text| format!("the deletion of the old backup {name} warns: {text}"));
+        let cases = "docs/contributing/archive-format.md#deletions";
+        let warning = warning.map(|text| {
+            format!("the deletion of the old backup {name} warns: {text}; see {cases}")
+        });
         if let Some(note) = warning.clone() {
             plan.require(Action::Publish { is_warning: true, reason: "RetentionWarns", note });
         }

@@ -217,6 +217,9 @@ impl Planner<'_> {
 
     /// Returns a reason to wait if a member has exited because of its data, but the evidence does not justify a repair.
     fn exited(&self) -> Option<Wait> {
+        // The member list is empty while no member responds, so the PVCs count too.
+        let used_claims = self.observed.claims.values().filter(|claim| claim.member.is_some());
+        let is_alone = self.observed.members.len() <= 1 && used_claims.count() <= 1;
         self.observed.pods.iter().find_map(|(&ordinal, pod)| {
             let id = match self.observed.members.is_empty() {
                 true => self.observed.claims.get(&ordinal)?.member?,
@@ -228,7 +231,12 @@ impl Planner<'_> {
             if self.has_own_writes(ordinal) && !self.observed.reports.contains_key(&ordinal) {
                 return (!is_decided).then_some(Wait::OwnWrites { ordinal, id });
             }
-            (has_exited && !is_decided).then_some(Wait::Exited { ordinal, id, disk: pod.disk })
+            (has_exited && !is_decided).then_some(Wait::Exited {
+                ordinal,
+                id,
+                disk: pod.disk,
+                is_alone,
+            })
         })
     }
 

@@ -254,7 +254,7 @@ impl<'a> Rules<'a> {
     fn obstacle(&self) -> Option<Verdict> {
         if let Some(ordinal) = self.deleted_disk() {
             let message = format!(
-                "the claim of {} was deleted, so its data is lost when the pod ends; raise `replicas`, so that other \
+                "the PVC of {} was deleted, so its data is lost when the pod ends; raise `replicas`, so that other \
                  members copy the data first, or delete the pod to give up its data",
                 self.cluster.pod_name(ordinal)
             );
@@ -393,9 +393,11 @@ impl<'a> Rules<'a> {
             return String::new();
         }
         format!(
-            "; if it cannot, delete the PVC {} and the pod {}, and then request a restore with `formerCluster: '{id}'`",
-            volume.name,
-            self.cluster.pod_name(volume.ordinal)
+            "; if it cannot, delete the PVC {claim} and its pod by `kubectl -n {namespace} delete pvc/{claim} pod/{pod} \
+             --wait=false`, and then request a restore with `formerCluster: '{id}'`",
+            claim = volume.name,
+            namespace = self.cluster.namespace,
+            pod = self.cluster.pod_name(volume.ordinal)
         )
     }
 
@@ -703,6 +705,7 @@ mod tests {
         let (_, phase, message) = verdict(&observed, &state);
         assert_eq!(phase, Phase::Starting);
         assert!(message.contains("PVC restored1-demo-0") && message.contains("formerCluster: 'a'"));
+        assert!(message.contains("pvc/restored1-demo-0 pod/demo-0 --wait=false`"), "{message}");
 
         // The StatefulSet creates an empty PVC in place of the deleted one.
         state.inventory.volumes[1].origin = None;

@@ -128,7 +128,7 @@ impl Rollback {
             );
         }
         format!(
-            "the data of {sender} is older than the members on {claims}, as after a disk rollback; it still accepts \
+            "the data of {sender} is older than the members on {claims}, as on a reverted disk; it still accepts \
              writes from connected clients, so stop them and save its snapshot; to keep the newer data, bring those members back, and \
              only then delete the PVC and pod of {sender}; to lose the newer data, delete their PVCs and pods"
         )

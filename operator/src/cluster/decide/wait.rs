@@ -43,8 +43,10 @@ pub(crate) enum Wait {
         ordinal: Ordinal,
         id: Id,
         disk: Disk,
+        /// Whether the cluster has no other member, from which a replacement could copy the data.
+        is_alone: bool,
     },
-    /// A member is down because it has diverged or its disk was rolled back. That disk may have writes which the cluster lacks.
+    /// A member is down because it has diverged or its disk was reverted. That disk may have writes which the cluster lacks.
     OwnWrites {
         ordinal: Ordinal,
         id: Id,
@@ -287,22 +289,19 @@ impl Wait {
             Self::CopiedVolumes { cluster: id, from } => {
                 copied(cluster, namespace, from, &format!("{RECOVER_QUORUM}={id}"))
             }
-            Self::Exited { ordinal, id, disk } => exited(cluster, namespace, *ordinal, *id, *disk),
+            Self::Exited { ordinal, id, disk, is_alone } => {
+                exited(whole, *ordinal, *id, *disk, *is_alone)
+            }
             Self::OwnWrites { ordinal, id } => own_writes(cluster, namespace, *ordinal, *id),
             Self::Connection { from, to } => format!(
                 "{cluster}-{from} has no connection to {cluster}-{to} yet; if it stays so, check DNS and NetworkPolicies"
             ),
             Self::Controller => "Kubernetes is starting pods".to_owned(),
             Self::Pod { ordinal } => format!("pod {cluster}-{ordinal} does not run yet"),
-            Self::Disk { ordinal } => {
-                format!("the old disk of {cluster}-{ordinal} is being deleted")
-            }
+            Self::Disk { ordinal } => terminating_claim(cluster, *ordinal),
             Self::UnknownLearner { id } => unknown_learner(cluster, namespace, *id),
             Self::Unreachable { ordinal } => silent_pod(cluster, *ordinal),
-            Self::DeletedDisk { ordinal } => format!(
-                "the claim of {cluster}-{ordinal} was deleted, so its data is lost when the pod ends; raise `replicas`, \
-                 so that other members copy the data first"
-            ),
+            Self::DeletedDisk { ordinal } => deleted_claim(cluster, *ordinal),
             Self::Learner { ordinal } => {
                 format!("member {cluster}-{ordinal} copies the data before it votes")
             }
@@ -326,9 +325,7 @@ impl Wait {
                 "fewer than a majority of the members answer; waiting for them".to_owned()
             }
             Self::NoQuorum { lost_cluster: Some(id) } => quorum_lost(cluster, namespace, *id),
-            Self::Survivor { ordinal } => format!(
-                "member {cluster}-{ordinal} does not answer, and it may have the newest data"
-            ),
+            Self::Survivor { ordinal } => silent_survivor(cluster, namespace, *ordinal),
         }
     }
 }
@@ -358,7 +355,32 @@ fn silent_pod(cluster: &str, ordinal: Ordinal) -> String {
 }
 
 fn needed_for_quorum(cluster: &str, ordinal: Ordinal) -> String {
-    format!("the other members are not healthy enough to go without {cluster}-{ordinal}")
+    format!(
+        "the other members are not healthy enough to go without {cluster}-{ordinal}, so its restart or removal would cost \
+         the quorum; the operator goes on once they are healthy"
+    )
+}
+
+fn terminating_claim(cluster: &str, ordinal: Ordinal) -> String {
+    format!(
+        "the old PVC of {cluster}-{ordinal} is being deleted; if it stays, check its finalizers, and look for another pod \
+         that mounts it"
+    )
+}
+
+fn deleted_claim(cluster: &str, ordinal: Ordinal) -> String {
+    format!(
+        "the PVC of {cluster}-{ordinal} was deleted, so its data is lost when the pod ends, and the cluster has no healthy \
+         quorum without it; keep the pod running, save a backup, and raise `replicas`, so that other members copy the data \
+         first"
+    )
+}
+
+fn silent_survivor(cluster: &str, namespace: &str, ordinal: Ordinal) -> String {
+    format!(
+        "the recovery cannot choose a survivor, because member {cluster}-{ordinal} does not answer, and it may have the \
+         newest data; to bring it back, see `kubectl -n {namespace} describe pod {cluster}-{ordinal}`"
+    )
 }
 
 fn only_member(cluster: &str, ordinal: Ordinal) -> String {
@@ -405,11 +427,16 @@ fn all_disks_lost(cluster: &str, namespace: &str) -> String {
 }
 
 fn missing_backup(cluster: &Cluster, name: &str) -> String {
+    let namespace = &cluster.namespace;
     match cluster.restored_archive() {
         Some(_) => format!(
-            "the QuorateBackupSchedule {name} does not exist; name the archive by `name` and `target`"
+            "the QuorateBackupSchedule {name} does not exist; check its name in `kubectl -n {namespace} get qbs`, or name \
+             the archive by `name` and `target`"
         ),
-        None => format!("the QuorateBackup {name} does not exist, or it is not complete yet"),
+        None => format!(
+            "the QuorateBackup {name} does not exist, or it is not complete yet; check its name and its phase in \
+             `kubectl -n {namespace} get qb`"
+        ),
     }
 }
 
@@ -476,7 +503,8 @@ fn own_writes(cluster: &str, namespace: &str, ordinal: Ordinal, id: Id) -> Strin
     )
 }
 
-fn exited(cluster: &str, namespace: &str, ordinal: Ordinal, id: Id, disk: Disk) -> String {
+fn exited(cluster: &Cluster, ordinal: Ordinal, id: Id, disk: Disk, is_alone: bool) -> String {
+    let Cluster { name: cluster, namespace, .. } = cluster;
     let cause = match disk {
         Disk::Newer => "a newer version wrote its data; set image.tag to that version",
         Disk::Removed => {
@@ -486,10 +514,17 @@ fn exited(cluster: &str, namespace: &str, ordinal: Ordinal, id: Id, disk: Disk) 
             "its image cannot read data that another image may have written; set image.tag to the tag that worked"
         }
     };
-    format!(
-        "{cluster}-{ordinal} exits and keeps its PVC: {cause}; to discard its data instead, run `kubectl -n {namespace} \
-         annotate qc {cluster} --overwrite {REPLACE_MEMBER}={id}`"
-    )
+    let way_out = match is_alone {
+        true => format!(
+            "no other member has the data, so to give it up instead, restore a backup, which lacks the later writes; \
+             `kubectl quorate backups {cluster} -n {namespace}` lists the backups"
+        ),
+        false => format!(
+            "to discard its data instead, run `kubectl -n {namespace} annotate qc {cluster} --overwrite \
+             {REPLACE_MEMBER}={id}`"
+        ),
+    };
+    format!("{cluster}-{ordinal} exits and keeps its PVC: {cause}; {way_out}")
 }
 
 #[cfg(test)]
@@ -528,6 +563,16 @@ mod tests {
         let (advice, _) = message.split_once(REPLACE_MEMBER).expect("it names the replacement");
         let save = "`quorate snapshot save --data-dir /var/lib/quorate/data FILE`";
         assert!(advice.contains(save) && advice.contains("diverged"), "{message}");
+    }
+
+    #[test]
+    fn only_member_that_exits_is_offered_a_restore_and_no_replacement() {
+        for is_alone in [false, true] {
+            let wait = Wait::Exited { ordinal: 0, id: Id(1), disk: Disk::Newer, is_alone };
+            let message = wait.message(&validate(&object(), Limits::default()));
+            assert_eq!(message.contains(REPLACE_MEMBER), !is_alone, "{message}");
+            assert_eq!(message.contains("restore a backup"), is_alone, "{message}");
+        }
     }
 
     #[test]

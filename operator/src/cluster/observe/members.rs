@@ -195,7 +195,7 @@ async fn member_list(
                     if is_refuted {
                         tracing::warn!(
                             ordinal,
-                            "the member list lacks a pod with newer data; a disk may be rolled back"
+                            "the member list lacks a pod with newer data; a disk may have been reverted"
                         );
                     }
                     // Do not try another member's list, because the operator could still send its step to this member.

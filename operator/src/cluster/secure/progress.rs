@@ -110,8 +110,9 @@ impl Progress<'_> {
             else {
                 return None;
             };
-            let cause =
-                self.problem.unwrap_or("a changed Secret takes up to two minutes to reach a pod");
+            let cause = self.problem.unwrap_or(
+                "a changed Secret takes up to two minutes to reach a pod; after that, check the clocks of the nodes",
+            );
             let message =
                 format!("TLS to {} fails: {text}; {cause}", self.cluster.pod_name(*ordinal));
             (pod.is_ready && !pod.is_terminating)
@@ -138,10 +139,16 @@ impl Progress<'_> {
             };
             pending(
                 "SwitchingTls",
-                format!("members accept TLS and plaintext while {unmoved} has the old scheme"),
+                format!(
+                    "members accept TLS and plaintext while {unmoved} has the old scheme; if it stays so, bring all members \
+                     back, and let the backup Jobs finish"
+                ),
             )
         } else if is_switching {
-            pending("SwitchingTls", "members restart with other TLS settings")
+            pending(
+                "SwitchingTls",
+                "members restart with other TLS settings; if it stays so, bring back the members that are down",
+            )
         } else if let Some(message) = auth.message {
             blocked(reasons::AUTH_PROBLEM, message)
         } else if wants_auth != auth.enabled && (wants_auth || auth.requested) {

@@ -143,7 +143,14 @@ impl<'a> Volumes<'a> {
             return None;
         }
         let refusal = refusal.map(str::to_owned).or_else(|| self.unexpanded().find_map(infeasible));
-        let refused = refusal.map(|message| Finding::yes(REFUSED, message));
+        let field = if self.cluster.has_max_size() { "maxSize" } else { "size" };
+        let refused = refusal.map(|refusal| {
+            let message = format!(
+                "{refusal}; if a ResourceQuota or the driver limits the size, raise that limit or lower storage.{field} \
+                 soon, because the PVC of a new member would be refused too"
+            );
+            Finding::yes(REFUSED, message)
+        });
         refused.or_else(|| self.late()).or_else(|| self.exhausted())
     }
 
@@ -198,11 +205,14 @@ impl<'a> Volumes<'a> {
         };
         let name = claim.name_any();
         let message = format!(
-            "{name} has {}, and has waited since {since} to grow to {}{}; see `kubectl -n {} describe pvc {name}`",
+            "{name} has {}, and has waited since {since} to grow to {}{}; see `kubectl -n {namespace} describe pvc {name}`; \
+             a cloud may allow the next expansion only after some hours; if the driver cannot expand a mounted volume, \
+             run `kubectl quorate restart {cluster} -n {namespace}`",
             quantity(capacity_bytes(claim)?),
             self.cluster.size_text(self.cluster.sizes.storage_bytes).0,
             driver_remark(claim),
-            self.cluster.namespace
+            cluster = self.cluster.name,
+            namespace = self.cluster.namespace
         );
         Some(Finding::yes(LATE, message))
     }

@@ -243,7 +243,9 @@ fn refused_expansion_is_reported_and_repeated() {
         json!([{"type": "ControllerResizeError", "status": "True", "message": "pool is full"}]);
     fixture.children.claims = vec![serde_json::from_value(failed).unwrap()];
     let found = fixture.with_volumes(live(1025), |volumes| volumes.finding(None)).unwrap();
-    assert_eq!(found.message, "the storage driver cannot expand data-demo-0 (pool is full)");
+    let (cause, remedy) = found.message.split_once("; ").expect("the message has a remedy");
+    assert_eq!(cause, "the storage driver cannot expand data-demo-0 (pool is full)");
+    assert!(remedy.contains("lower storage.maxSize"), "{remedy}");
     fixture.children.claims = vec![claim("20Gi", "20Gi", true)];
     assert_eq!(fixture.report(live(1025), None), "");
 }

@@ -3,6 +3,8 @@
 use super::remarks::{absence, extended};
 use super::situation::Situation;
 use crate::api::v1alpha1::MemberStatus;
+use crate::cluster::decide::step::Plan;
+use crate::cluster::decide::wait::Wait;
 use crate::cluster::desired::Cluster;
 use crate::cluster::observed::{Id, Member, Observed, Pod, Report};
 
@@ -121,7 +123,29 @@ pub(super) fn explained(message: String, situation: &Situation) -> String {
         let (pod, Cluster { name, namespace, .. }) = (cluster.pod_name(ordinal), cluster);
         Some(format!("if {pod} is not created, see `kubectl -n {namespace} describe sts {name}`"))
     };
-    extended(message, known_obstacle(situation).or_else(missing))
+    let cause = known_obstacle(situation).or_else(missing).or_else(|| where_to_look(situation));
+    extended(message, cause)
+}
+
+/// Names the commands that show why the awaited pod is down. A pod on a lost node has no logs, and its node is the cause.
+fn where_to_look(situation: &Situation) -> Option<String> {
+    let Situation { cluster, observed, plan, .. } = *situation;
+    let ordinal = match plan {
+        Plan::Wait(Wait::Pod { ordinal }) => *ordinal,
+        Plan::Wait(Wait::Turn(turn)) => turn.awaited,
+        Plan::Wait(Wait::Quorum { .. }) | Plan::Settled => {
+            observed.voters().find(|voter| !member_status(situation, voter).healthy)?.ordinal?
+        }
+        _ => return None,
+    };
+    let has_node = observed.pods.get(&ordinal)?.node_lost_since.is_none();
+    let pod = cluster.pod_name(ordinal);
+    let kubectl = format!("kubectl -n {}", cluster.namespace);
+    has_node.then(|| {
+        format!(
+            "if {pod} stays down, see `{kubectl} describe pod {pod}` and `{kubectl} logs {pod}`"
+        )
+    })
 }
 
 /// Returns the reason why Kubernetes does not run a pod.

@@ -157,7 +157,7 @@ fn with_quorum(situation: &Situation, wait: Option<&Wait>) -> Vec<String> {
             None if overdue.is_blocked && observed.claims.get(&ordinal)?.member.is_none() => {
                 format!(
                     "no member has used its PVC, so if that volume is the cause, run `kubectl -n {namespace} delete \
-                 pvc/{claim} pod/{}`",
+                 pvc/{claim} pod/{} --wait=false`",
                     cluster.pod_name(ordinal)
                 )
             }

@@ -314,7 +314,7 @@ fn give_up(kubectl: &Kubectl, cluster: &QuorateCluster, request: &str, cause: &E
 fn give_up_starting(kubectl: &Kubectl, name: &str, former: &str, cause: &Error) -> Error {
     Error::Failed(format!(
         "{cause}\nThe restore goes on once {name}-0 can start. Repeat this command to follow it.\n\
-         To go back instead, delete the restored PVC of {name}-0, and then that pod. Then run: {}",
+         To go back instead, delete the restored PVC of {name}-0 with --wait=false, and then that pod. Then run: {}",
         kubectl.shown(&format!("quorate restore {name} --former-cluster {}", quote(former)))
     ))
 }

@@ -77,7 +77,10 @@ fn exit_codes_14_and_23_need_a_user() {
         let mut world = running(3);
         let id = world.observe().observed.members[1].id;
         world.exit_falsely(1, Some(code));
-        assert_eq!(eventually(&mut world), Plan::Wait(Wait::Exited { ordinal: 1, id, disk }));
+        assert_eq!(
+            eventually(&mut world),
+            Plan::Wait(Wait::Exited { ordinal: 1, id, disk, is_alone: false })
+        );
         world.wanted.replace_member = Some(id);
         assert!(steps(&mut world).contains("delete the disk of the removed member 1"));
     }

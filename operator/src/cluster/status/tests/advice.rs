@@ -96,6 +96,19 @@ fn long_outage_names_its_obstacle_and_a_way_out() {
 }
 
 #[test]
+fn wait_for_a_silent_member_names_its_logs() {
+    let cluster = validate(&object(), Limits::default());
+    let mut observed = outdated();
+    observed.reports.remove(&1);
+    let waits = [Wait::Pod { ordinal: 1 }, Wait::Quorum { ordinal: 2 }];
+    for plan in waits.map(Plan::Wait).into_iter().chain([Plan::Settled]) {
+        let status = after_ready(&cluster, &observed, &plan, 1);
+        let message = &status.conditions[0].message;
+        assert!(message.contains("logs demo-1`"), "{message}");
+    }
+}
+
+#[test]
 fn request_without_effect_is_explained() {
     let waiting = || Plan::Wait(Wait::NoQuorum { lost_cluster: None });
     let mistyped =
