@@ -15,7 +15,7 @@ var (
 	failed      = expectation{"Degraded", "Failed"}
 )
 
-// expectations is the table in `docs/kubernetes/gitops.md`. A key is a kind with its true conditions, or for users and
+// expectations is the table in `docs/contributing/operator.md`. A key is a kind with its true conditions, or for users and
 // quotas the reason. A paused cluster without any of those conditions has the key "Paused".
 var expectations = map[string]expectation{
 	"QuorateCluster unreported":       progressing,
