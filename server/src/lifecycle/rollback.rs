@@ -136,7 +136,7 @@ fn create(setup: &Setup, path: &Path) {
     let folder = setup.data_dir.join("member");
     let created = setup.fs.open(path, OpenMode::Create).and_then(|_| setup.fs.sync_dir(&folder));
     if let Err(error) = created {
-        tracing::error!(path = %path.display(), %error, "cannot mark the data directory as rolled back");
+        tracing::error!(path = %path.display(), %error, "cannot mark the data directory as a reverted disk");
     }
 }
 
