@@ -149,7 +149,8 @@ impl Disk<'_> {
             free_bytes / MIB
         );
         if free_bytes < if goal == Goal::Writes { writes_bytes } else { start_bytes } {
-            let text = format!("too little free space: {text}");
+            let text =
+                format!("too little free space: {text}, so delete other files or enlarge the disk");
             return Err(self.failed("migrate", io::Error::new(io::ErrorKind::StorageFull, text)));
         }
         Ok((free_bytes < safe_bytes).then(|| {

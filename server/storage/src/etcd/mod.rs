@@ -64,7 +64,8 @@ pub enum EtcdError {
     )]
     NoWal { path: PathBuf },
     #[error(
-        "cannot use {}: {what}; if etcd still starts on this directory, let it catch up and stop it with SIGTERM. \
+        "cannot use {}: {what}; if etcd still starts on this directory, let it catch up, and replace each member whose hash \
+         differs in `etcdctl endpoint hashkv --cluster`. Then put one key, and stop etcd with SIGTERM. \
          Otherwise migrate the other members, and then replace this member",
         path.display()
     )]

@@ -405,7 +405,7 @@ fn missing_reserve_fails_only_the_check() -> Outcome {
     let etcd = Recorded::within(&disk.root, "3.4", "disarmed")?;
     // The conversion needs a WAL segment and the reserve, of 64 MiB each.
     disk.leave_free(128)?;
-    etcd.refuses(&[], 20, "too little free space")?;
+    etcd.refuses(&[], 20, "delete other files or enlarge the disk")?;
     disk.leave_free(130)?;
     let check = run_to_end(&mut etcd.command(&["migrate", "--check"], &[]), COMMAND_DEADLINE)?;
     assert!(check.code == Some(20) && check.text.contains("too little free space"), "{check:?}");
