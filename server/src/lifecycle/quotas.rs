@@ -7,7 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use quorate_member::api::context::Context;
-use quorate_member::config::{QuotaSource, prefix_warning};
+use quorate_member::config::{QuotaSource, prefix_warning, unit_warnings};
 use quorate_member::quota::QuotaUsage;
 use quorate_member::telemetry::Metrics;
 use tokio::sync::oneshot;
@@ -64,9 +64,13 @@ impl QuotaReloader {
         self.context.metrics().prefix_quotas.file_invalid.set(parsed.is_err().into());
         match parsed {
             Ok(file) => {
-                for warning in file.quotas.iter().filter_map(|quota| prefix_warning(&quota.prefix))
-                {
-                    tracing::warn!("{warning}");
+                for quota in &file.quotas {
+                    let rate = quota.written_bytes_per_second;
+                    let mut warnings = unit_warnings(&quota.prefix, quota.live_bytes, rate);
+                    warnings.extend(prefix_warning(&quota.prefix));
+                    for warning in warnings {
+                        tracing::warn!("{warning}");
+                    }
                 }
                 let version = file.version.clone();
                 let count = file.quotas.len();

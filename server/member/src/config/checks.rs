@@ -28,6 +28,10 @@ const FULL_BUFFERS_MEMORY_BYTES: u64 = 512 << 20;
 const CLIENT_THREADS_DEFAULT_MAX: usize = 8;
 const SAMPLING_RATE_MAX: u32 = 1_000_000;
 const ELECTION_MS_MAX: u64 = 50_000;
+/// A shorter election timeout was probably meant in seconds.
+const ELECTION_MS_USUAL_MIN: u64 = 50;
+/// A retention of so many hours without a unit was probably meant in seconds or in revisions.
+const RETENTION_HOURS_UNUSUAL: u32 = 1000;
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
 const WARNING_UNARY_REQUEST_DEFAULT: Duration = Duration::from_millis(300);
 const COMPACT_WHEN_FULL: &str = "quorate-compact-when-full";
@@ -64,6 +68,7 @@ fn read(settings: &Settings, mut notices: Vec<String>) -> Config {
     let features = features::read(settings, &mut notices);
     warn_of_large_limits(settings, &mut notices);
     warn_of_missing_units(settings, &mut notices);
+    warn_of_time_units(settings, &mut notices);
     let (cluster, mut join) = first_start::read(settings, &mut notices);
     let mut listen = listen(settings);
     let member = member(settings, &mut notices);
@@ -125,13 +130,7 @@ fn warn_of_large_limits(settings: &Settings, notices: &mut Vec<String>) {
 fn warn_of_missing_units(settings: &Settings, notices: &mut Vec<String>) {
     let quota_bytes = u64::try_from(settings.integer("quota-backend-bytes")).unwrap_or(0);
     let mut check = |name, bytes, usual_min, example| {
-        // Each of these flags gives 0 a meaning of its own, or refuses it.
-        if (1..usual_min).contains(&bytes) {
-            let label = settings.label(name);
-            notices.push(format!(
-                "{label} is only {bytes} bytes; if you meant more, add a unit, as in {example}"
-            ));
-        }
+        notices.extend(value::unit_warning(settings.label(name), bytes, usual_min, example));
     };
     check("quota-backend-bytes", quota_bytes, backend_quota::QUOTA_BYTES_USUAL_MIN, "8Gi");
     for (name, example) in [
@@ -140,6 +139,29 @@ fn warn_of_missing_units(settings: &Settings, notices: &mut Vec<String>) {
         ("quorate-client-bytes", "512Mi"),
     ] {
         check(name, settings.number(name), BUFFER_BYTES_USUAL_MIN, example);
+    }
+}
+
+/// Warns of a plain number that only makes sense in another unit of time than that of its flag.
+fn warn_of_time_units(settings: &Settings, notices: &mut Vec<String>) {
+    const RETENTION: &str = "auto-compaction-retention";
+    if settings.text("auto-compaction-mode") == "periodic"
+        && let Ok(hours) = settings.text(RETENTION).parse::<u32>()
+        && hours >= RETENTION_HOURS_UNUSUAL
+    {
+        notices.push(format!(
+            "{} keeps {hours} hours of history; if you meant less, add a unit, as in 30m, or set {} to revision",
+            settings.label(RETENTION),
+            settings.label("auto-compaction-mode")
+        ));
+    }
+    let election_ms = settings.number("election-timeout");
+    if election_ms < ELECTION_MS_USUAL_MIN {
+        notices.push(format!(
+            "{} is only {election_ms} milliseconds; if you meant seconds, multiply it and {} by 1000",
+            settings.label("election-timeout"),
+            settings.label("heartbeat-interval")
+        ));
     }
 }
 

@@ -67,7 +67,7 @@ pub use http::HttpConfig;
 pub(crate) use http::{authority, bare_host};
 pub(crate) use jwt::{Claims, Jwt};
 pub use near_miss::{meant_flag_name, typos};
-pub use quotas::{KeyMistake, Quota, QuotaFile, QuotaSource, prefix_warning};
+pub use quotas::{KeyMistake, Quota, QuotaFile, QuotaSource, prefix_warning, unit_warnings};
 pub use settings::BESIDE_FILE;
 pub use tls::{PortConfig, Schemes, SelfSigned, TlsConfig};
 pub use urls::{ListenAddr, Url, host_of, is_same_address, is_tls, port_of};

@@ -8,13 +8,15 @@ use serde_saphyr::Spanned;
 use sha2::{Digest as _, Sha256};
 
 use super::settings::Settings;
-use super::{ConfigError, file};
+use super::{ConfigError, file, value};
 
 const FLAG: &str = "quorate-quota-file";
 /// The file in `--start-dir` that a member without the flag reads.
 const FILE_IN_START_DIR: &str = "quotas.yaml";
 /// A prefix is a label of metrics, and part of each refusal.
 const PREFIX_BYTES_MAX: usize = 1024;
+/// A smaller limit of bytes has probably lost its unit, because even `1k` reaches this size.
+const LIMIT_BYTES_USUAL_MIN: u64 = 1000;
 /// Metrics and Kubernetes hold numbers with a sign.
 const LIMIT_MAX: u64 = i64::MAX as u64;
 
@@ -98,6 +100,23 @@ pub fn prefix_warning(prefix: &str) -> Option<String> {
         "{cause}, so the quota for {prefix:?} limits only keys that begin with exactly these characters; {remedy}, as in \
          \"shop/\""
     ))
+}
+
+/// Returns a warning for each limit of a quota that seems to lack its unit, such as the 8 of a user who means 8 GiB.
+pub fn unit_warnings(
+    prefix: &str,
+    live_bytes: Option<u64>,
+    written_bytes_per_second: Option<u64>,
+) -> Vec<String> {
+    let limits = [
+        ("bytes", live_bytes, "500Mi"),
+        ("writtenBytesPerSecond", written_bytes_per_second, "1Mi"),
+    ];
+    let warnings = limits.into_iter().filter_map(|(field, bytes, example)| {
+        let label = format!("`{field}` in the quota for {prefix:?}");
+        value::unit_warning(&label, bytes?, LIMIT_BYTES_USUAL_MIN, example)
+    });
+    warnings.collect()
 }
 
 /// Returns the file that the settings name.
@@ -308,6 +327,21 @@ mod tests {
         ] {
             let error = parse(&format!("quotas:\n- {{prefix: a, keys: 1}}\n{bad}")).unwrap_err();
             assert!(error.contains("q.yaml") && error.contains("line 3"), "{bad}: {error}");
+        }
+    }
+
+    #[test]
+    fn limit_without_its_unit_gets_a_warning() {
+        let warnings = |limits: &str| {
+            let quota = parse(&format!("quotas: [{{prefix: a/, {limits}}}]")).unwrap().remove(0);
+            unit_warnings(&quota.prefix, quota.live_bytes, quota.written_bytes_per_second)
+        };
+        let found = warnings("bytes: 8, writtenBytesPerSecond: 500");
+        assert_eq!(found.len(), 2, "{found:?}");
+        assert!(found[0].starts_with("`bytes` in the quota for \"a/\" is only 8 bytes"));
+        assert!(found[1].starts_with("`writtenBytesPerSecond` in"), "{found:?}");
+        for meant in ["bytes: 0", "bytes: 1k", "writtenBytesPerSecond: 1Ki", "keys: 8"] {
+            assert_eq!(warnings(meant), Vec::<String>::new(), "{meant}");
         }
     }
 

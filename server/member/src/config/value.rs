@@ -89,6 +89,18 @@ pub fn integer<T: TryFrom<i128>>(text: &str) -> Option<T> {
     T::try_from(if text.starts_with('-') { -number } else { number }).ok()
 }
 
+/// Returns a warning if the size that `label` names is below `usual_min`. A size of 0 is right in any unit.
+pub(super) fn unit_warning(
+    label: &str,
+    bytes: u64,
+    usual_min: u64,
+    example: &str,
+) -> Option<String> {
+    (1..usual_min).contains(&bytes).then(|| {
+        format!("{label} is only {bytes} bytes; if you meant more, add a unit, as in {example}")
+    })
+}
+
 /// Reads `0`, or numbers with units, like `1m30s` or `1.5h`.
 pub fn duration(text: &str) -> Option<Duration> {
     /// Go holds a duration in 63 bits, as nanoseconds.

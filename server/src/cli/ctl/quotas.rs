@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_base::text::size;
-use quorate_member::config::prefix_warning;
+use quorate_member::config::{prefix_warning, unit_warnings};
 use quorate_proto::insightpb::{PrefixQuota, QuotasRequest, QuotasResponse};
 use tonic::{Code, Status};
 
@@ -28,15 +28,23 @@ pub(super) async fn run(client: &Client, args: &EachEndpointArgs) -> Result<(), 
     };
     let (answers, failed) = ask_each(client, &args.scope, "quotas", call).await?;
     output.print(&answers)?;
-    // A prefix that has keys is meant literally.
-    let unused =
-        answers.0.iter().flat_map(|(_, reply)| &reply.quotas).filter(|quota| quota.keys == 0);
-    for warning in BTreeSet::from_iter(unused.filter_map(|quota| prefix_warning(&quota.prefix))) {
+    let quotas = answers.0.iter().flat_map(|(_, reply)| &reply.quotas);
+    for warning in BTreeSet::from_iter(quotas.flat_map(warnings_of)) {
         warn(&warning);
     }
     let has_bad_file = answers.0.iter().any(|(_, reply)| !reply.file_error.is_empty());
     let bad_file = has_bad_file.then(|| Failure::new(Failure::ERROR, "a quota file is invalid"));
     failed.or(bad_file).map_or(Ok(()), Err)
+}
+
+fn warnings_of(quota: &PrefixQuota) -> Vec<String> {
+    let rate = quota.written_bytes_per_second_limit;
+    let mut warnings = unit_warnings(&quota.prefix, quota.live_bytes_limit, rate);
+    // A prefix that has keys is meant literally.
+    if quota.keys == 0 {
+        warnings.extend(prefix_warning(&quota.prefix));
+    }
+    warnings
 }
 
 impl Reply for Answers<QuotasResponse> {

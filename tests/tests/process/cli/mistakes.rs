@@ -90,6 +90,33 @@ fn wildcard_in_a_quota_draws_a_warning() -> Outcome {
 }
 
 #[test]
+fn quota_without_its_unit_draws_a_warning() -> Outcome {
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, "quotas: [{prefix: shop/, bytes: 8}]")?;
+    let flag = format!("--quorate-quota-file={}", file.path().display());
+    let mut server = Server::start(&quorate().with(&[&flag]))?;
+    server.wait_log("is only 8 bytes", START_DEADLINE)?;
+    let listed = run(&server.url(), "ctl quotas")?;
+    ensure!(listed.code == Some(0) && listed.errors.contains("is only 8 bytes"), "{listed:?}");
+    Ok(())
+}
+
+#[test]
+fn revert_that_misses_its_keys_draws_a_warning() -> Outcome {
+    let server = Server::start(&quorate())?;
+    output(&server.url(), "ctl put cart/1 right")?;
+    output(&server.url(), "ctl put cart/1 wrong")?;
+    for (prefix, is_missed) in
+        [("cart/*", true), ("\u{201c}cart/\u{201d}", true), ("cart/", false), ("shop/", false)]
+    {
+        let ended = run(&server.url(), &format!("ctl revert --prefix {prefix} --to-revision 2"))?;
+        ensure!(ended.code == Some(0), "{prefix}: {ended:?}");
+        ensure!(ended.errors.contains("begin with exactly") == is_missed, "{prefix}: {ended:?}");
+    }
+    Ok(())
+}
+
+#[test]
 fn permission_that_misses_its_keys_draws_a_warning() -> Outcome {
     let server = Server::start(&quorate())?;
     output(&server.url(), "ctl role add shop")?;

@@ -316,3 +316,22 @@ fn size_without_its_unit_draws_a_warning() {
     assert!(config("--quota-backend-bytes 8192").notices[0].ends_with("as in 8Gi"));
     assert!(config("--quota-backend-bytes -1 --quorate-window-bytes 0").notices.is_empty());
 }
+
+#[test]
+fn time_in_another_unit_draws_a_warning() {
+    for (line, warning) in [
+        ("--auto-compaction-retention 3600", "keeps 3600 hours of history"),
+        ("--heartbeat-interval 1 --election-timeout 5", "is only 5 milliseconds"),
+    ] {
+        let notices = config(line).notices;
+        assert!(notices.iter().any(|notice| notice.contains(warning)), "{line}: {notices:?}");
+    }
+    for line in [
+        "--auto-compaction-retention 72",
+        "--auto-compaction-retention 3600h",
+        "--auto-compaction-mode revision --auto-compaction-retention 3600",
+        "--heartbeat-interval 10 --election-timeout 50",
+    ] {
+        assert_eq!(config(line).notices, Vec::<String>::new(), "{line}");
+    }
+}

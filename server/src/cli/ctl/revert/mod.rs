@@ -12,13 +12,14 @@ use bytes::Bytes;
 use clap::Args;
 use quorate_backup::archive::{Target, time_text};
 use quorate_base::text::time_ms;
+use quorate_member::config::KeyMistake;
 use quorate_proto::input::is_age;
 
 use self::advice::Advisor;
 use self::report::{Line, Note, Totals};
 use self::source::SourceFlags;
 use super::client::Client;
-use crate::cli::common::failure::{Failure, say};
+use crate::cli::common::failure::{Failure, say, warn};
 use crate::cli::common::flags::{ArgForms as _, CommandForms as _, Sourced, WithSource};
 use crate::cli::common::output::Output;
 use crate::undo::{
@@ -86,6 +87,10 @@ pub(super) async fn run(client: &Client, args: &RevertArgs) -> Result<(), Failur
     totals.from_revision = from_revision;
     totals.to_revision = to_revision;
     print_plan(output, &plan, &notes, &mut totals)?;
+    // A prefix that has changed keys is meant literally.
+    if totals.planned + totals.skipped == 0 {
+        warn_of_prefix(&args.prefix.to_string_lossy());
+    }
     let mut advisor = Advisor::new(&client.options, &args.source, args.yes, revision);
     if let Some(refusal) = refusal {
         return Err(advisor.refuse(&refusal));
@@ -133,6 +138,19 @@ pub(super) async fn run(client: &Client, args: &RevertArgs) -> Result<(), Failur
         0 => lost_claims.map_or(Ok(()), |reason| Err(Failure::new(Failure::ERROR, reason))),
         keys => Err(Failure::new(Failure::ERROR, format!("keys that were not reverted: {keys}"))),
     }
+}
+
+/// Warns of a prefix with a [`KeyMistake`], because its empty plan looks as if no key had changed.
+fn warn_of_prefix(prefix: &str) {
+    let cause = match KeyMistake::of(prefix) {
+        Some(KeyMistake::Wildcard) => "a prefix has no wildcards",
+        Some(KeyMistake::Quotes) => "the quotes are part of the prefix",
+        None => return,
+    };
+    warn(&format!(
+        "{cause}, so the plan covers only keys that begin with exactly {prefix:?}; if you meant other keys, write only \
+         their start, as in --prefix shop/"
+    ));
 }
 
 /// Prints the changes of Kubernetes objects, and the remarks on the whole revert.
