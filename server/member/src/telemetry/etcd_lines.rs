@@ -88,7 +88,7 @@ fn field_name(name: &str) -> String {
 }
 
 impl Fields {
-    /// Returns the phrase by which tools recognize this event in etcd's logs. `docs/monitoring.md` lists these phrases.
+    /// Returns the phrase by which tools recognize this event in etcd's logs. `docs/contributing/behavior.md` lists them.
     fn etcd_phrase(&self) -> Option<&'static str> {
         Some(match self.message.as_str() {
             "this member leads the cluster now" | "following a new leader" => "elected leader",
