@@ -6,7 +6,7 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use quorate_harness::blocking::COMMAND_DEADLINE;
 use quorate_harness::process::Server;
 
@@ -15,6 +15,9 @@ use crate::Outcome;
 
 const KEY_A: &str = r#"{"key":"YQ=="}"#;
 const WATCH_A: &str = r#"{"create_request":{"key":"YQ==","start_revision":1}}"#;
+/// The shortest request for a watcher. Once a response has begun, Go's HTTP/1 server discards the unread rest of the
+/// request's body. etcd's gateway reads 64 bytes at first, so it may lose any request of a stream that lies beyond them.
+const SHORT_WATCH: &str = r#"{"create_request":{}}"#;
 const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: Bearer, x\r\n";
 
@@ -103,7 +106,8 @@ fn cases() -> Vec<(&'static str, Request)> {
         ("announced body", Request { headers: "Expect: 100-continue\r\n", ..range() }),
         ("HTTP/1.0", old_range()),
         ("HTTP/1.0 that stays", Request { headers: "Connection: keep-alive\r\n", ..old_range() }),
-        ("watch", stream("watch", &WATCH_A.repeat(3), 6)),
+        ("watch", stream("watch", WATCH_A, 2)),
+        ("watchers", stream("watch", &SHORT_WATCH.repeat(3), 3)),
         ("observation", stream("election/observe", r#"{"name":"ZQ=="}"#, 1)),
         ("stream that ends", stream("lease/keepalive", &r#"{"ID":1}"#.repeat(3), 4)),
         ("stream without messages", post("lease/keepalive", "")),
@@ -122,8 +126,12 @@ fn cases_with_auth() -> Vec<(&'static str, Request)> {
 #[test]
 fn heads_and_chunks_equal_those_of_etcd() -> Outcome {
     let record_all = |server: &Server, cases: Vec<(&'static str, Request)>| {
-        let recorded = cases.iter().map(|(name, request)| Ok((*name, record(server, request)?)));
-        recorded.collect::<anyhow::Result<Vec<Recorded>>>()
+        let mut recorded: Vec<Recorded> = Vec::new();
+        for (name, request) in cases {
+            let transcript = record(server, &request);
+            recorded.push((name, transcript.context(format!("{name} on {:?}", server.kind()))?));
+        }
+        anyhow::Ok(recorded)
     };
     let record_both_phases = |server: &Server| {
         let mut recorded = record_all(server, cases())?;
