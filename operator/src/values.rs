@@ -137,8 +137,8 @@ pub(crate) fn refuse_version(tag: &str, cluster: Version) -> Option<String> {
     let wanted = version(tag)?;
     if wanted < cluster {
         return Some(format!(
-            "image.tag {tag} is older than the version {major}.{minor} of the cluster; set a tag of {major}.{minor}, \
-             or restore a backup into a new cluster, which then lacks the writes since that backup"
+            "image.tag {tag} is older than {major}.{minor}, the oldest version that the cluster can run; set a tag of \
+             {major}.{minor}, or restore a backup into a new cluster, which then lacks the writes since that backup"
         ));
     }
     let next = minor.saturating_add(1);

@@ -372,7 +372,7 @@ mod tests {
             assert!(refused(tag).contains("update to 1.3 first"), "{tag}: {}", refused(tag));
         }
         for tag in ["1.1.9", "0.9.0"] {
-            assert!(refused(tag).contains("is older than the version 1.2"), "{tag}");
+            assert!(refused(tag).contains("is older than 1.2"), "{tag}");
         }
     }
 
