@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::gate::{Proposal, Victims};
-use super::graph::{Answer, Defect, Graph};
+use super::graph::{Answer, Defect, Graph, State};
 use super::lineage::Lineages;
 use super::order::Scope;
 use super::outline::Outline;
@@ -244,10 +244,7 @@ impl<'a> Policy<'a> {
             // If the later snapshots are corrupt, the deleted snapshot has the newest intact state. Keep that state in
             // each timeline that has it too. The name of a copy serves here only to give that timeline its floor.
             if self.has_later_snapshot()
-                && self
-                    .graph
-                    .intact_heads(ends.clone(), is_allowed)?
-                    .contains(&End::Base(self.deleted))
+                && self.may_be_newest(&self.graph.intact_heads(ends.clone(), is_allowed)?)?
             {
                 heads.extend(
                     self.graph
@@ -286,6 +283,34 @@ impl<'a> Policy<'a> {
             }
         }
         Ok(heads)
+    }
+
+    /// Whether the deleted snapshot is among the open, intact ends, and no later snapshot among them has all its writes.
+    ///
+    /// The order note of a later snapshot normally covers the deleted one. If that note is offline or corrupt, both
+    /// ends are open. A copy of the deleted snapshot would then be needless, and a deletion that may not write would
+    /// fail. It is safe to do without the note, because signatures prove more than the note claims: the later snapshot
+    /// was not only saved afterwards, but also descends from the deleted one. Without that proof, the state stays.
+    fn may_be_newest(&self, intact_heads: &[End]) -> Answer<bool> {
+        let deleted = self.deleted;
+        if !intact_heads.contains(&End::Base(deleted)) {
+            return Ok(false);
+        }
+        for end in intact_heads {
+            let End::Base(link) = *end else { continue };
+            let is_later =
+                link.timeline.rank() > deleted.timeline.rank() && link.time_ms > deleted.time_ms;
+            if !link.is_saved || !is_later {
+                continue;
+            }
+            // The later snapshot may have compacted the deleted revision, which the chunks of a timeline still show.
+            for state in self.graph.homes(&link)?.into_iter().chain([State::Base(link)]) {
+                if self.graph.descends(state, State::Base(deleted))? == Some(true) {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
     }
 }
 
