@@ -241,7 +241,12 @@ def expire_snapshots(site: Site) -> None:
 
 
 def restore(site: Site) -> None:
-    """A restore on two old hosts and a new one has the users, and a write that only the archiver has seen."""
+    """A restore on two old hosts and a new one has the users, and a write that only the archiver has seen.
+
+    Restoring one host and starting the others empty works too, but the page must not teach it, because a single mistake
+    then goes through. If that restore writes to another directory, the members form an empty cluster. If a second host
+    is restored to another state, the empty member accepts both peers, and the cluster serves different keys.
+    """
     first, second, lost = MEMBERS.values()
     revision = found(r'"revision":(\d+)', site.workstation.run("quorate ctl put archived yes -w json"))
     site.hosts[first].repeat(f"quorate snapshot status $TARGET/archive | awk '$3 == {revision}' | grep .")
