@@ -64,7 +64,7 @@ def create_config_maps(cluster: Cluster, api: ApiServer, per_second: float, seco
     tally = Tally()
     for request in requests:
         latency_s, has_succeeded = request.result()
-        tally.latencies_ms["put"].append(latency_s * 1e3)
+        tally.put_ms.append(latency_s * 1e3)
         tally.failed += not has_succeeded
     tally.writes = cluster.revision() - first_revision
     return tally.figures()

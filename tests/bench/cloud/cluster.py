@@ -9,9 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from disks import Counters, Disks, LockedFiles, compile_c
-from harness.members import Member
+from harness.members import Member, encode
 from harness.processes import LOOPBACK, Sandbox, free_port, wait_until
-from rpc import Connection, field, fields
 
 VOTERS = 3
 FLAGS = ("--peer-auto-tls", "--log-level=error", f"--quota-backend-bytes={8 << 30}")
@@ -38,9 +37,6 @@ class DistantMember(Member):
     def spawn(self) -> None:
         # In a process group of its own, the member leaves a Ctrl-C to the benchmark, which cleans up in order.
         self.sandbox.spawn(self.name, [self.binary, *self.flags()], process_group=0)
-
-    def connect(self) -> Connection:
-        return Connection(int(self.address.rpartition(":")[2]))
 
     def metric(self, name: str) -> float | None:
         found = re.search(rf"^{name} (\S+)", self.fetch("/metrics"), re.MULTILINE)
@@ -78,7 +74,6 @@ class Cluster:
         self.learner: DistantMember = members[VOTERS]
         self.learner.cluster = members
         self.learner.extra_flags = (*FLAGS, "--initial-cluster-state=existing")
-        self.connections: list[Connection] = []
         self.started_at = 0.0
         self._start()
 
@@ -88,13 +83,10 @@ class Cluster:
             voter.spawn()
         for voter in self.voters:
             voter.wait_healthy()
-        self.connections = [voter.connect() for voter in self.voters]
 
     def restart(self) -> None:
         # Stop the leader last, so that no time goes into transfers of leadership.
         leader = self.voters[self.leader()]
-        for connection in self.connections:
-            connection.close()
         for voter in sorted(self.voters, key=lambda voter: voter is leader):
             voter.process.terminate()
             voter.process.wait(self.sandbox.seconds_max)
@@ -104,12 +96,11 @@ class Cluster:
         return time.monotonic() - self.started_at
 
     def statuses(self) -> list[Status]:
-        responses = [connection.ask("Maintenance/Status") for connection in self.connections]
-        # A StatusResponse has the header (1) with the member's ID (2), the leader's ID (4), and the term (6).
-        return [Status(fields(response[1])[2] == response.get(4), response.get(6, 0)) for response in responses]
+        responses = [voter.call("maintenance/status") for voter in self.voters]
+        return [Status(status["header"]["member_id"] == status.get("leader"), int(status["raftTerm"])) for status in responses]
 
     def leader(self) -> int:
-        """Returns the leader's position in `voters` and `connections`."""
+        """Returns the leader's position in `voters`."""
 
         def leaders() -> list[int]:
             return [number for number, status in enumerate(self.statuses()) if status.is_leader]
@@ -120,8 +111,7 @@ class Cluster:
         return max(status.term for status in self.statuses())
 
     def revision(self) -> int:
-        header = self.connections[0].ask("KV/Range", field(1, b"/absent"))[1]
-        return int(fields(header)[3])
+        return int(self.voters[0].call("kv/range", key=encode("/absent"))["header"]["revision"])
 
     def stores(self) -> list[Path]:
         candidates = (Path(voter.data_dir, name) for voter in self.voters for name in STORE_FILES)
@@ -133,13 +123,11 @@ class Cluster:
     @contextlib.contextmanager
     def added_learner(self) -> Iterator[DistantMember]:
         """Starts a learner with an empty disk. Afterwards, removes the learner and its data."""
-        # A MemberAddRequest has the peer URLs (1) and `isLearner` (2). The response has the member (2) with its ID (1).
-        request = field(1, self.learner.peer_url.encode()) + field(2, True)
-        added = self.connections[self.leader()].ask("Cluster/MemberAdd", request)
+        added = self.voters[self.leader()].call("cluster/member/add", peerURLs=[self.learner.peer_url], isLearner=True)
         self.learner.spawn()
         yield self.learner
         self.learner.kill()
-        self.connections[self.leader()].ask("Cluster/MemberRemove", field(1, fields(added[2])[1]))
+        self.voters[self.leader()].call("cluster/member/remove", ID=added["member"]["ID"])
         shutil.rmtree(self.learner.data_dir, ignore_errors=True)
 
     def counters(self) -> dict[str, float]:

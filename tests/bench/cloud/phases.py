@@ -13,19 +13,19 @@ One aged cluster serves all phases, so a phase must not inherit the effects of a
 import contextlib
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 
 from api_server import create_config_maps, running_api_server
 from cluster import VOTERS, Cluster, DistantMember
 from disks import UNCAPPED, Caps
-from harness.processes import require, wait_until
-from load import WORK_SECONDS_MAX, Figures, Load, compaction_request
+from harness.processes import Failed, require, wait_until
+from load import Figures, Load, Work
 
 WARM_UP_SECONDS = 3
 SETTLE_SECONDS = 8
 # A phase lasts at least so long, even if its work ends earlier, because the work may leave writes behind.
 COMPACTION_SECONDS = 15
 SHORT_WORK_SECONDS = 5
+CATCH_UP_SECONDS_MAX = 180
 # `FIRST_ROUND` in server/member/src/runtime/scrub_pace.rs.
 SCRUB_DELAY_SECONDS = 60
 SCRUBS_METRIC = "quorate_state_store_scrubs_total"
@@ -79,22 +79,11 @@ class Phases:
             figures["disk_bytes_per_write"] = round(growth["disk_bytes"] / float(writes))
         figures["store_mib"] = self.cluster.stores()[0].stat().st_blocks * 512 >> 20
 
-    def _measure_rpc(self, caps: Caps, seconds: float, method: str, request: bytes = b"") -> Figures:
+    def _measure_rpc(self, caps: Caps, seconds: float, work: Work) -> Figures:
         """Sends one request to the leader, and runs the load at least until the response has ended."""
-        leader = self.cluster.connections[self.cluster.leader()]
-        outcome: Figures = {}
-
-        def done(response: bytes | None) -> None:
-            if response is None:
-                outcome["problem"] = f"{method} failed"
-            else:
-                outcome["work_s"] = round(time.monotonic() - began, 1)
-
+        leader = self.cluster.leader()
         with self._measure(caps) as figures:
-            began = time.monotonic()
-            leader.call(method, request, done)
-            figures |= self.load.run(min(seconds, self.seconds), lambda: bool(outcome))
-            figures |= outcome or {"problem": f"{method} did not end within {WORK_SECONDS_MAX} s"}
+            figures |= self.load.run_during(min(seconds, self.seconds), leader, work)
         self.needs_restart |= "problem" in figures
         return figures
 
@@ -115,9 +104,9 @@ class Phases:
             self.due_revision = self.load.add_period()
             self.needs_restart = True
         self._prepare(COMPACTION_SECONDS)
-        request = compaction_request(self.due_revision)
+        work = {"compaction": self.due_revision}
         self.due_revision = None
-        return self._measure_rpc(caps, COMPACTION_SECONDS, "KV/Compact", request)
+        return self._measure_rpc(caps, COMPACTION_SECONDS, work)
 
     def compaction(self, caps: Caps) -> Figures:
         """Measures members that have compacted before, and that have themselves written all history in their store.
@@ -131,19 +120,19 @@ class Phases:
             self.due_revision = None
         self.cluster.restart()
         self.load.compact(self.load.add_period())
-        request = compaction_request(self.load.add_period())
+        work = {"compaction": self.load.add_period()}
         self._warm_up()
         self.cluster.lock_stores()
         self.needs_restart = True
-        return self._measure_rpc(caps, COMPACTION_SECONDS, "KV/Compact", request)
+        return self._measure_rpc(caps, COMPACTION_SECONDS, work)
 
     def backup(self, caps: Caps) -> Figures:
         self._prepare(SHORT_WORK_SECONDS)
-        return self._measure_rpc(caps, SHORT_WORK_SECONDS, "Maintenance/Snapshot")
+        return self._measure_rpc(caps, SHORT_WORK_SECONDS, "backup")
 
     def defragmentation(self, caps: Caps) -> Figures:
         self._prepare(SHORT_WORK_SECONDS)
-        return self._measure_rpc(caps, SHORT_WORK_SECONDS, "Maintenance/Defragment")
+        return self._measure_rpc(caps, SHORT_WORK_SECONDS, "defragmentation")
 
     def scrub(self, caps: Caps) -> Figures | None:
         """Measures the beginning of the first scrub after a start. Returns None for a server that does not scrub."""
@@ -179,28 +168,23 @@ class Phases:
         with contextlib.ExitStack() as stack, self._measure(caps) as figures:
             began = time.monotonic()
             learner = stack.enter_context(self.cluster.added_learner())
-            pool = ThreadPoolExecutor(1)
-            caught_up = pool.submit(self._wait_caught_up, learner)
-            pool.shutdown(wait=False)
-            figures |= self.load.run(min(SHORT_WORK_SECONDS, self.seconds), caught_up.done)
-            if error := caught_up.exception():
-                figures["problem"] = str(error)
-            else:
-                figures["work_s"] = round(caught_up.result() - began, 1)
+            with self.load.running(min(SHORT_WORK_SECONDS, self.seconds), figures):
+                try:
+                    self._wait_caught_up(learner)
+                    figures["work_s"] = round(time.monotonic() - began, 1)
+                except Failed as error:
+                    figures["problem"] = str(error)
             after = self.cluster.disks.counters(VOTERS)
             figures |= {f"learner_{name}": after[name] - before[name] for name in ("disk_writes", "written_bytes")}
         return figures
 
-    def _wait_caught_up(self, learner: DistantMember) -> float:
-        """Returns when the learner had caught up. Runs on a thread, so it uses none of the load's connections."""
-
+    def _wait_caught_up(self, learner: DistantMember) -> None:
         def has_caught_up() -> bool:
             committed = int(self.cluster.voters[0].call("maintenance/status")["raftIndex"])
             return int(learner.call("maintenance/status").get("raftAppliedIndex", 0)) >= committed
 
-        wait_until("the learner has caught up", lambda: learner.exit_code() is not None or has_caught_up(), WORK_SECONDS_MAX)
+        wait_until("the learner has caught up", lambda: learner.exit_code() is not None or has_caught_up(), CATCH_UP_SECONDS_MAX)
         require(learner.exit_code() is None, f"the learner has exited: {self.cluster.sandbox.log(learner.name).read_text()[-400:]}")
-        return time.monotonic()
 
     def kube_apiserver(self, caps: Caps) -> Figures:
         self.needs_restart = True

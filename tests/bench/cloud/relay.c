@@ -4,6 +4,7 @@
  *     relay ONE_WAY_MS LISTEN_PORT TARGET_PORT
  *
  * Each member advertises the port of its relay as its peer URL. Unlike `tc netem`, this needs no kernel module.
+ * The relays of the Rust harness cannot replace it, because tokio's timers round half a millisecond up to one or two.
  * Each direction of a connection has a thread, so a member that stops reading holds up no other connection.
  */
 #define _GNU_SOURCE

@@ -19,12 +19,14 @@ work:
 Disk requests, disk bytes and syncs are those of one member. CPU time and peer bytes are those of all three. `elections`
 is the growth of the Raft term. On a busy machine, trust only the counts and the times that the modelled delays dominate.
 
-Needs root, gcc, FUSE, loop devices, e2fsprogs and iproute2. Runs in mount and network namespaces of its own.
+Needs the binary `cloud-load`, root, gcc, FUSE, loop devices, e2fsprogs and iproute2.
+Runs in mount and network namespaces of its own.
 """
 
 import argparse
 import ctypes
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -43,6 +45,7 @@ CLONE_NEWNET = 0x40000000
 # As within a cloud's network.
 MTU_BYTES = 9001
 ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).resolve().parents[3] / "target"))
 
 PUT_P99 = {"put_p99_ms": "put p99, ms"}
 PER_WRITE = {"disk_requests_per_write": "disk requests per write", "disk_bytes_per_write": "disk bytes per write"}
@@ -70,7 +73,7 @@ def measure(server: str, options: argparse.Namespace) -> Results:
     results: Results = {}
     with Sandbox() as sandbox:
         cluster = Cluster(sandbox, server, options.round_trip_ms)
-        load = Load(cluster, options.objects, options.rate, options.seed)
+        load = Load(cluster, options.load, options.objects, options.rate, options.seed)
         phases = Phases(cluster, load, options.seconds, options.flood_mib << 20)
         for disk, work in schedule(options.disks, options.work):
             if figures := PHASES[work](phases, MODELS[disk]):
@@ -123,12 +126,15 @@ def parse_options() -> argparse.Namespace:
     add("--round-trip-ms", type=float, default=1, help="between members; default: %(default)s")
     add("--flood-mib", type=int, default=200, help="default: %(default)s, which crosses three WAL segments")
     add("--seed", type=int, default=1, help="of the load; default: %(default)s")
+    add("--load", default=str(TARGET / "release/cloud-load"), help="the binary that sends the load; default: %(default)s")
     options = parser.parse_args()
     if min(options.seconds, options.rate, options.objects, options.flood_mib) <= 0:
         parser.error("--seconds, --rate, --objects and --flood-mib must be positive")
     for server in options.servers:
         if not shutil.which(server):
             parser.error(f"{server} is not an executable file")
+    if not shutil.which(options.load):
+        parser.error(f"{options.load} is not an executable file; run `cargo build --release --workspace --bin cloud-load`")
     if "kube-apiserver" in options.work and not shutil.which("kube-apiserver"):
         parser.error("kube-apiserver is not on the PATH; add the directory that `tests/lab/install kubernetes` prints")
     return options
