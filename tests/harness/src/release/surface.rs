@@ -20,33 +20,58 @@ const SHARED_OPTIONS: &str = "Options of all commands:";
 /// The labels with these endings have other values in each run or version.
 const VARYING_LABELS: [&str; 6] = ["_id", "version", "Local", "Remote", "To", "From"];
 
-/// Reads the surface from a binary and its source tree. A missing file adds no line.
+/// The files that have moved, each with its path before the server became six crates.
+const FORMER_PATHS: [(&str, &str); 3] = [
+    ("server/member/src/config/flags.txt", "server/src/config/flags.txt"),
+    ("server/member/src/telemetry/metrics.rs", "server/src/telemetry/metrics.rs"),
+    ("server/storage/src/data_dir/error.rs", "server/src/storage/data_dir/error.rs"),
+];
+
+/// Reads the surface from a binary and its source tree.
+///
+/// # Errors
+///
+/// Fails if the tree lacks a file that declares interfaces, because the surface would silently promise too little.
+/// The oldest recorded trees lack some of these files, so their surfaces cannot be recorded again.
 pub fn read(binary: &Path, source: &Path) -> anyhow::Result<Surface> {
-    let text = |path: &str| std::fs::read_to_string(source.join(path)).unwrap_or_default();
+    let text = |path: &str| read_source(source, path);
     let mut surface = Surface::new();
     add_subcommands(binary, &[], &mut surface)?;
-    surface.extend(member_flags(&text("server/member/src/config/flags.txt")));
+    surface.extend(member_flags(&text("server/member/src/config/flags.txt")?));
     let answered =
         ["--h", "--help", "--version"].into_iter().filter(|flag| run(binary, &[flag]).is_ok());
     surface.extend(answered.map(|flag| format!("flag {flag}")));
-    surface.extend(operator_flags(&text("operator/src/main.rs")));
-    surface.extend(exit_codes(&text("server/storage/src/data_dir/error.rs")));
-    surface.extend(exit_codes(&text("proto/src/member_exit.rs")));
-    surface.extend(peer_protocol(&text("proto/quorate/peer.proto")));
+    surface.extend(operator_flags(&text("operator/src/main.rs")?));
+    surface.extend(exit_codes(&text("server/storage/src/data_dir/error.rs")?));
+    surface.extend(exit_codes(&text("proto/src/member_exit.rs")?));
+    surface.extend(peer_protocol(&text("proto/quorate/peer.proto")?));
     surface.extend(served_metrics(binary)?);
     // Each row of the server's table ends with a semicolon. Each item of the operator ends with a brace.
-    surface.extend(declared_metrics(&text("server/member/src/telemetry/metrics.rs"), ";\n"));
-    surface.extend(declared_metrics(&text("operator/src/metrics.rs"), "\n}"));
-    for path in list(&source.join("crds")).unwrap_or_default() {
+    surface.extend(declared_metrics(&text("server/member/src/telemetry/metrics.rs")?, ";\n"));
+    surface.extend(declared_metrics(&text("operator/src/metrics.rs")?, "\n}"));
+    for path in list(&source.join("crds")).context("cannot list the CRDs")? {
         let crd: Value = serde_saphyr::from_str(&std::fs::read_to_string(&path)?)?;
         add_crd(&crd, &mut surface).with_context(|| format!("{} is no CRD", path.display()))?;
     }
-    for chart in list(&source.join("charts")).unwrap_or_default() {
+    for chart in list(&source.join("charts")).context("cannot list the charts")? {
         let Ok(schema) = std::fs::read(chart.join("values.schema.json")) else { continue };
         let name = format!("chart {} values", chart.file_name().unwrap_or_default().display());
         add_schema(&name, &serde_json::from_slice(&schema)?, &mut surface);
     }
     Ok(surface)
+}
+
+/// Reads a file of the source tree, at its present or its former path.
+fn read_source(source: &Path, path: &str) -> anyhow::Result<String> {
+    let former = FORMER_PATHS.iter().find(|(present, _)| *present == path);
+    let former = former.map(|(_, former)| source.join(former)).filter(|former| former.exists());
+    let file = former.unwrap_or_else(|| source.join(path));
+    std::fs::read_to_string(&file).with_context(|| {
+        format!(
+            "cannot read the interfaces in {}; if the file has moved, update surface.rs",
+            file.display()
+        )
+    })
 }
 
 /// Adds the subcommands below `words`, and the flags in their help.
@@ -263,5 +288,26 @@ fn each(value: &Value) -> &[Value] {
         Value::Null => &[],
         Value::Array(values) => values,
         value => std::slice::from_ref(value),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn source_is_read_at_either_path_and_missed_loudly() {
+        for (present, former) in FORMER_PATHS {
+            for path in [present, former] {
+                let source = tempfile::tempdir().unwrap();
+                let error = read_source(source.path(), present).unwrap_err();
+                assert!(error.to_string().contains(present), "{error}");
+
+                let file = source.path().join(path);
+                std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+                std::fs::write(file, path).unwrap();
+                assert_eq!(read_source(source.path(), present).unwrap(), path);
+            }
+        }
     }
 }
