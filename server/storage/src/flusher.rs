@@ -747,7 +747,6 @@ mod tests {
     #[test]
     fn compaction_hashes_flushed_rows_without_reading() {
         let mut member = Member::new();
-        // The hash joins the checksums of up to 128 rows, and groups the visible rows by 256 revisions.
         for _ in 0..30 {
             (0..20).for_each(|put| member.put(put % 3));
             member.flush();
@@ -759,6 +758,8 @@ mod tests {
             std::iter::repeat_with(|| read.step(rows).unwrap()).find_map(|result| result)
         };
         let revision = member.view.current_revision();
+        // The hash joins the checksums of up to 128 rows, and groups the visible rows by 256 revisions.
+        assert!(revision > 2 * 256, "the test must cross several spans and groups");
         let full = finish(member.view.hash_kv(revision).unwrap(), &member.flusher.store().reader());
         member.view.write().compact(revision).unwrap();
         assert_eq!(finish(member.view.hash_compaction(revision).unwrap(), &Store::default()), full);
