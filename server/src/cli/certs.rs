@@ -123,7 +123,8 @@ impl Options {
         let absent = overlooked.iter().filter(|stem| !is_in_dir(stem));
         let mut files = absent.flat_map(|stem| paths(Path::new(""), stem));
         let Some(found) = files.find(|path| path.exists()) else { return Ok(()) };
-        let (found, dir) = (found.display(), self.dir.value.display());
+        let found = found.display();
+        let dir = self.dir.value.display();
         let text = format!(
             "the current directory has the CA file {found}, but the default directory ./{dir} does not; a new CA \
              would lock out the existing clients and members. To renew with the CAs of the current directory, add \

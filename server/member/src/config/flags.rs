@@ -67,7 +67,10 @@ fn parse_table(table: &'static str) -> Vec<Flag> {
         }
         let mut columns = line.splitn(4, '|').map(str::trim);
         let mut column = || columns.next().unwrap_or_default();
-        let (name, kind, default, help) = (column(), column(), column(), column());
+        let name = column();
+        let kind = column();
+        let default = column();
+        let help = column();
         let support = match support {
             Support::Renamed(_) => Support::Renamed(help),
             other => other,
@@ -175,7 +178,8 @@ pub fn takes_value(name: &str) -> Option<bool> {
 
 /// Rewrites the spellings that Go's flag package, and so etcd, accepts: `-name`, and values that begin with a dash.
 pub fn in_clap_syntax(args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
-    let (mut args, mut rewritten) = (args.into_iter().peekable(), Vec::new());
+    let mut args = args.into_iter().peekable();
+    let mut rewritten = Vec::new();
     while let Some(arg) = args.next() {
         let Some(flag) = without_dashes(&arg) else {
             rewritten.push(arg);

@@ -47,7 +47,8 @@ impl Peers {
             greeting.ok_or_else(|| Status::invalid_argument("the request has no greeting"))?;
         let admitted = self.admit(&greeting, call, handle).await.inspect_err(|status| {
             // The caller tries again all the time, and logs the reason once.
-            let (peer_id, reason) = (format!("{:x}", greeting.from), status.message());
+            let peer_id = format!("{:x}", greeting.from);
+            let reason = status.message();
             tracing::debug!(peer_id, reason, "refused a peer");
         })?;
         if admitted == Admitted::AsPeer {

@@ -264,7 +264,8 @@ pub(super) fn range_request(args: &RangeArgs) -> Result<RangeRequest, Failure> {
     let (min_create_revision, max_create_revision) =
         between("create", min_create_rev, max_create_rev)?;
     let (min_mod_revision, max_mod_revision) = between("mod", min_mod_rev, max_mod_rev)?;
-    let (order, target) = (args.order.as_str(), args.sort_by.as_str());
+    let order = args.order.as_str();
+    let target = args.sort_by.as_str();
     let sort_order = match order.to_uppercase().as_str() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,

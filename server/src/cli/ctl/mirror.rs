@@ -136,7 +136,9 @@ pub(super) async fn run(client: &Client, args: &MirrorArgs) -> Result<(), Failur
 fn destination_credentials(args: &MirrorArgs) -> Credentials {
     let given = |value: &str| Some(value.to_owned()).filter(|text| !text.is_empty());
     let file = |value: &str| given(value).map(PathBuf::from);
-    let (ca, cert, key) = (file(&args.dest_cacert), file(&args.dest_cert), file(&args.dest_key));
+    let ca = file(&args.dest_cacert);
+    let cert = file(&args.dest_cert);
+    let key = file(&args.dest_key);
     Credentials::new(Login {
         files: ClientFiles { ca, cert, key, skip_verify: false },
         demands_tls: !args.dest_insecure_transport,

@@ -222,7 +222,8 @@ fn refuse_misspelled_endpoints(variables: &BTreeMap<String, String>) -> Result<(
 
 /// Moves the names of commands before all flags. Go's `cobra` also takes the flags of a command before its name.
 pub(super) fn commands_first(root: &Command, mut args: Vec<OsString>) -> Vec<OsString> {
-    let (mut path, mut at) = (vec![root], 1);
+    let mut path = vec![root];
+    let mut at = 1;
     while let Some(word) = args.get(at).and_then(|arg| arg.to_str()).filter(|arg| *arg != "--") {
         if let Some(name) = word.strip_prefix('-') {
             let flags = path.iter().flat_map(|command| command.get_arguments());

@@ -78,7 +78,8 @@ pub(in crate::cli) async fn inspect(
 ) -> Result<(Summary, String), SnapshotError> {
     let file = fetch(place, keyring).await?;
     let image = open(file.path(), place)?;
-    let (mut records, mut version) = (image.records("meta"), String::new());
+    let mut records = image.records("meta");
+    let mut version = String::new();
     while let Some((key, value)) = records.next_record()? {
         if key == "storageVersion" {
             version = String::from_utf8_lossy(&value).into_owned();
