@@ -2,8 +2,9 @@
 import base64
 import socket
 import subprocess
-import time
 from pathlib import Path
+
+from harness.processes import Failed, require, wait_until
 
 # The emulator is about twenty times slower than its host.
 TIMEOUT_S = 600
@@ -77,7 +78,10 @@ class Guest:
 
     def wait_until(self, command: str) -> None:
         print(f"$ until {command}", flush=True)
-        deadline = time.monotonic() + TIMEOUT_S
-        while not (result := self.attempt(command))[0]:
-            assert time.monotonic() < deadline, f"the command still fails: {result[1]}"
-            time.sleep(POLL_S)
+
+        def succeeds() -> bool:
+            has_succeeded, output = self.attempt(command)
+            require(has_succeeded, output)
+            return True
+
+        wait_until("the command succeeds", succeeds, TIMEOUT_S, POLL_S, tolerate=(Failed,))

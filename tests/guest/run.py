@@ -18,6 +18,7 @@ import traceback
 from contextlib import closing
 from pathlib import Path
 
+from harness.processes import Failed
 from machine import Guest
 
 TOP = Path(__file__).resolve().parents[2]
@@ -300,7 +301,7 @@ def main() -> None:
                     guest.run(f"cd; {PATIENT}")
                     scenarios[name](guest)
                     print(f"-- {name}: passed in {time.monotonic() - began:.0f} s", flush=True)
-                except AssertionError:
+                except (AssertionError, Failed):
                     print(guest.attempt("journalctl -n 30")[1])
                     print(f"{traceback.format_exc()}-- {name}: FAILED", flush=True)
                     failed.append(name)

@@ -16,8 +16,9 @@ import sys
 import tempfile
 import textwrap
 import time
-from collections.abc import Callable
 from pathlib import Path
+
+from harness.processes import Failed, wait_until
 
 HERE = Path(__file__).resolve().parent
 TOP = HERE.parents[2]
@@ -72,13 +73,6 @@ def found(pattern: str, text: str) -> str:
     return match[1]
 
 
-def wait_until(claim: str, is_true: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS_MAX
-    while not is_true():
-        assert time.monotonic() < deadline, f"waited in vain until {claim}"
-        time.sleep(POLL_SECONDS)
-
-
 class Shell:
     """A terminal, which keeps its variables and its directory from one script to the next."""
 
@@ -113,7 +107,7 @@ class Shell:
             return is_ok and prints in output
 
         try:
-            wait_until(f"the commands succeed and print {prints!r}", has_succeeded)
+            wait_until(f"the commands succeed and print {prints!r}", has_succeeded, WAIT_SECONDS_MAX, POLL_SECONDS, tolerate=())
         finally:
             print(f"{self.state.stem}$ {script.strip()}\n{output}", flush=True)
         return output
@@ -228,7 +222,7 @@ def expire_snapshots(site: Site) -> None:
     saved = nightly()
     for night in range(3):
         site.workstation.run(f"quorate ctl put night {night}")
-        wait_until("the next snapshot gets another name", lambda: time.strftime("%FT%H%M%S.db", time.gmtime()) > saved[-1])
+        wait_until("the next snapshot gets another name", lambda: time.strftime("%FT%H%M%S.db", time.gmtime()) > saved[-1], WAIT_SECONDS_MAX)
         host.run("systemctl start quorate-backup")
         previous, newest = nightly()
         assert previous == saved[-1]
@@ -300,7 +294,7 @@ def main() -> None:
             expire_snapshots(site)
             restore(site)
             add_member(site)
-        except AssertionError:
+        except (AssertionError, Failed):
             for host in site.hosts.values():
                 print(host.attempt("tail -n 20 /var/log/quorate*")[1])
             raise

@@ -2,12 +2,13 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::ensure;
 use quorate_harness::blocking::succeed;
 use quorate_harness::login::{Login, password, verdict};
 use quorate_harness::process::{Program, START_DEADLINE, Server, locate};
+use quorate_harness::wait::poll;
 use quorate_proto::etcdserverpb as pb;
 
 use super::{Outcome, quorate};
@@ -59,17 +60,14 @@ fn restored(file: &Path, ending: &str) -> anyhow::Result<Server> {
 
 /// Waits until the cluster has `version`, and from 3.6 on its storage too.
 fn wait_version(server: &Server, version: &str) -> Outcome {
-    let deadline = Instant::now() + START_DEADLINE;
     let expected = format!("{version}.0");
-    loop {
-        let found: serde_json::Value = serde_json::from_str(&server.get("/version")?.1)?;
-        if found["etcdcluster"] == *expected && (version == "3.5" || found["storage"] == *expected)
-        {
-            return Ok(());
-        }
-        ensure!(Instant::now() < deadline, "{found}; expected {version}\n{}", server.log());
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let mut found = serde_json::Value::Null;
+    let has_version = poll(START_DEADLINE, Duration::from_millis(50), || {
+        found = serde_json::from_str(&server.get("/version")?.1)?;
+        Ok(found["etcdcluster"] == *expected && (version == "3.5" || found["storage"] == *expected))
+    })?;
+    ensure!(has_version, "{found}; expected {version}\n{}", server.log());
+    Ok(())
 }
 
 fn assert_serves(etcd: &Server, source: &Server) -> Outcome {

@@ -1,7 +1,7 @@
 //! Records the data and the interfaces of a release. `tests/data/releases/add` runs this binary.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::Parser;
@@ -9,11 +9,12 @@ use quorate_harness::blocking::succeed;
 use quorate_harness::login::{Login, password};
 use quorate_harness::process::archiver::Status;
 use quorate_harness::process::disk::Disk;
-use quorate_harness::process::{START_DEADLINE, Server, locate};
+use quorate_harness::process::{Server, locate};
 use quorate_harness::release::{
     Client, Fixture, KilledOnDrop, Release, copy, increments, jobs, repairs, run, surface, targets,
     times,
 };
+use quorate_harness::wait::eventually;
 
 /// This key protects nothing else.
 const KEY: &str = "AGE-SECRET-KEY-170J9FZKQ3D5PLLHASMFJGUW0EVFX8L900AGNM3M9JPAVVKNU33CSC2Y7YW";
@@ -198,16 +199,13 @@ fn wait_archived(
     binary: &Path,
     holds: impl Fn(&Status) -> bool,
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + START_DEADLINE;
-    loop {
+    eventually(|| {
         let mut status = fixture.snapshot_command(binary, "status");
-        let json = succeed(status.arg(fixture.archive_dir()).arg("--write-out=json"));
-        match json.and_then(|json| Ok(serde_json::from_str(&json)?)) {
-            Ok(status) if holds(&status) => return Ok(()),
-            status => ensure!(Instant::now() < deadline, "the archive lags: {status:?}"),
-        }
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        let json = succeed(status.arg(fixture.archive_dir()).arg("--write-out=json"))?;
+        let status: Status = serde_json::from_str(&json)?;
+        ensure!(holds(&status), "the archive lags: {status:?}");
+        Ok(())
+    })
 }
 
 /// Records a directory that etcd wrote and the release converted. etcd's files stay in it, as they do for users.

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
@@ -12,6 +12,7 @@ use serde::Deserialize;
 use tempfile::TempDir;
 
 use super::{Ports, STOP_DEADLINE, free_port, get_plain, wait_until};
+use crate::wait::poll;
 
 const POLL: Duration = Duration::from_millis(50);
 
@@ -103,17 +104,21 @@ impl Archiver {
 
     /// Waits until the archive reaches this revision. Returns its newest revision.
     pub fn wait_archived(&mut self, revision: i64, within: Duration) -> anyhow::Result<i64> {
-        let deadline = Instant::now() + within;
-        loop {
-            match self.status() {
-                Ok(status) if status.revision() >= revision => return Ok(status.revision()),
-                status if Instant::now() > deadline => {
-                    bail!("revision {revision} is not archived: {status:?}\n{}", self.log())
-                }
-                _ => self.check_running()?,
+        let mut archived = None;
+        poll(within, POLL, || {
+            archived = self
+                .status()
+                .ok()
+                .map(|status| status.revision())
+                .filter(|found| *found >= revision);
+            if archived.is_none() {
+                self.check_running()?;
             }
-            std::thread::sleep(POLL);
-        }
+            Ok(archived.is_some())
+        })?;
+        archived.with_context(|| {
+            format!("revision {revision} is not archived: {:?}\n{}", self.status(), self.log())
+        })
     }
 
     /// Returns `quorate snapshot VERB ARCHIVE`.

@@ -25,6 +25,7 @@ use tonic::{Response, Status};
 
 use super::links::Links;
 use super::{Kind, POLL, Ports, Program, START_DEADLINE, Server};
+use crate::wait::poll;
 
 /// The longest wait for an election. It takes one to two seconds on an idle machine.
 const ELECTION_DEADLINE: Duration = Duration::from_secs(60);
@@ -182,24 +183,21 @@ impl Cluster {
 
     /// Waits until one of these members leads and the others of them follow it. Returns the leader.
     pub fn leader_among(&self, members: &[usize]) -> anyhow::Result<usize> {
-        let deadline = Instant::now() + ELECTION_DEADLINE;
-        loop {
-            let statuses: Vec<_> = members.iter().map(|member| self.poll_status(*member)).collect();
-            let statuses = statuses.iter().flatten();
-            let known: Vec<(u64, u64)> =
-                statuses.map(|status| (id(status), status.leader)).collect();
-            let leads = |(id, leader): &(u64, u64)| id == leader;
-            if known.len() == members.len()
-                && let Some(at) = known.iter().position(leads)
-                && known.iter().all(|(_, leader)| *leader == known[at].0)
-            {
-                return Ok(members[at]);
-            }
-            if Instant::now() > deadline {
-                bail!("members {members:?} have no leader after {ELECTION_DEADLINE:?}: {known:x?}");
-            }
-            std::thread::sleep(POLL);
-        }
+        let mut known: Vec<(u64, u64)> = Vec::new();
+        let mut agreed = None;
+        poll(ELECTION_DEADLINE, POLL, || {
+            let statuses = members.iter().filter_map(|member| self.poll_status(*member).ok());
+            known = statuses.map(|status| (id(&status), status.leader)).collect();
+            agreed = known.iter().position(|(id, leader)| id == leader).filter(|at| {
+                known.len() == members.len()
+                    && known.iter().all(|(_, leader)| *leader == known[*at].0)
+            });
+            Ok(agreed.is_some())
+        })?;
+        let Some(at) = agreed else {
+            bail!("members {members:?} have no leader after {ELECTION_DEADLINE:?}: {known:x?}");
+        };
+        Ok(members[at])
     }
 
     /// Makes a member the leader.
@@ -229,14 +227,14 @@ impl Cluster {
 
     /// Waits until a member follows a leader.
     pub fn wait_leader(&mut self, member: usize) -> anyhow::Result<()> {
-        let deadline = Instant::now() + START_DEADLINE;
-        while self.poll_status(member).map_or(0, |status| status.leader) == 0 {
-            self.members[member].check_running()?;
-            if Instant::now() > deadline {
-                bail!("member {member} has no leader:\n{}", self.members[member].log_tail());
+        let has_leader = poll(START_DEADLINE, POLL, || {
+            let has_leader = self.poll_status(member).is_ok_and(|status| status.leader != 0);
+            if !has_leader {
+                self.members[member].check_running()?;
             }
-            std::thread::sleep(POLL);
-        }
+            Ok(has_leader)
+        })?;
+        ensure!(has_leader, "member {member} has no leader:\n{}", self.members[member].log_tail());
         Ok(())
     }
 
@@ -252,12 +250,13 @@ impl Cluster {
 
     /// Waits until the stores have the version of the members. etcd sets it up to five seconds after its start.
     pub fn wait_store_versions(&self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + START_DEADLINE;
         for member in 0..self.members.len() {
-            while !self.poll_status(member).is_ok_and(|status| has_store_version(&status)) {
-                ensure!(Instant::now() < deadline, "member {member} has an old store version");
-                std::thread::sleep(POLL);
-            }
+            let is_current =
+                || Ok(self.poll_status(member).is_ok_and(|status| has_store_version(&status)));
+            ensure!(
+                poll(START_DEADLINE, POLL, is_current)?,
+                "member {member} has an old store version"
+            );
         }
         Ok(())
     }
@@ -327,15 +326,17 @@ impl Cluster {
 
     /// Waits until the peers of a member keep a single WAL segment. They must run with `--max-wals=1`.
     pub fn wait_wal_released(&self, member: usize) -> anyhow::Result<()> {
-        let deadline = Instant::now() + START_DEADLINE;
         for other in self.others(member) {
             let wal = self[other].data_dir().join("member/wal");
             let is_segment =
                 |file: &DirEntry| file.path().extension().is_some_and(|it| it == "wal");
-            while std::fs::read_dir(&wal)?.flatten().filter(is_segment).count() > 1 {
-                ensure!(Instant::now() < deadline, "{} keeps old segments", wal.display());
-                std::thread::sleep(POLL);
-            }
+            let is_released =
+                || Ok(std::fs::read_dir(&wal)?.flatten().filter(is_segment).count() <= 1);
+            ensure!(
+                poll(START_DEADLINE, POLL, is_released)?,
+                "{} keeps old segments",
+                wal.display()
+            );
         }
         Ok(())
     }

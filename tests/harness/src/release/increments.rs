@@ -10,13 +10,14 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
 use super::{Client, Fixture, list};
 use crate::blocking;
 use crate::process::{START_DEADLINE, Server};
+use crate::wait::poll;
 
 const CASE: &str = "increments";
 /// A small store gets at most four increments, and then a new whole file.
@@ -123,13 +124,11 @@ fn index_files(fixture: &Fixture, matches: fn(&str) -> bool) -> Result<Vec<PathB
 
 /// Waits until `member/index` has at least `count` files with a matching name.
 fn wait_for_files(fixture: &Fixture, matches: fn(&str) -> bool, count: usize) -> Result<()> {
-    let deadline = Instant::now() + START_DEADLINE;
-    loop {
-        let found = index_files(fixture, matches)?;
-        if found.len() >= count {
-            return Ok(());
-        }
-        ensure!(Instant::now() < deadline, "expected {count} index files: {found:?}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    let mut found = Vec::new();
+    let has_enough = poll(START_DEADLINE, Duration::from_millis(10), || {
+        found = index_files(fixture, matches)?;
+        Ok(found.len() >= count)
+    })?;
+    ensure!(has_enough, "expected {count} index files: {found:?}");
+    Ok(())
 }

@@ -34,13 +34,14 @@ use std::fs::File;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::ensure;
 use tempfile::TempDir;
 
 pub use self::client::Client;
 use crate::process::{Ports, Program, START_DEADLINE, Server, run_to_end};
+use crate::wait::eventually;
 
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/releases");
 /// The first release had no clusters, and ran on smaller disks than later releases.
@@ -350,12 +351,9 @@ impl Drop for KilledOnDrop {
 
 /// Waits until no process listens on a port.
 fn wait_free(port: u16) -> anyhow::Result<()> {
-    let deadline = Instant::now() + START_DEADLINE;
-    while let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-        ensure!(Instant::now() < deadline, "a fixture needs port {port}: {error}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    Ok(())
+    eventually(|| Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, port))?))
+        .map(drop)
+        .map_err(|error| error.context(format!("a fixture needs port {port}")))
 }
 
 /// Copies a directory into `parent`. Zeros become holes.

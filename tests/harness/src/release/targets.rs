@@ -12,7 +12,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use quorate_proto::jobs::{LINEAGE_VARIABLE, OWNER_VARIABLE, REPLACES_VARIABLE};
@@ -21,6 +21,7 @@ use quorate_proto::targets::{ListedBackup, Listing};
 use super::{Client, KilledOnDrop, copy};
 use crate::blocking::succeed;
 use crate::process::{Ports, Program, START_DEADLINE, Server};
+use crate::wait::poll;
 
 const STAGES: [&str; 5] = ["archived", "resumed", "unconfirmed", "rolled-back", "recovered"];
 const SNAPSHOTS: [&str; 4] = ["1.db", "2.db", "3.db", "4.db"];
@@ -71,17 +72,16 @@ impl<'a> Jobs<'a> {
     /// Waits until the target has a backup with an owner, up to the member's revision.
     fn wait_listed(&self, name: &str, member: &Server) -> Result<ListedBackup> {
         let (revision, _) = Client::open(member)?.state()?;
-        let deadline = Instant::now() + START_DEADLINE;
-        loop {
-            let listing = succeed(&mut self.command(&["list", ".", "--write-out=json"]))?;
+        let mut listing = String::new();
+        let mut listed = None;
+        poll(START_DEADLINE, Duration::from_millis(50), || {
+            listing = succeed(&mut self.command(&["list", ".", "--write-out=json"]))?;
             let mut backups = serde_json::from_str::<Listing>(&listing)?.backups.into_iter();
-            let found = backups.find(|it| it.name == name && it.owner.is_some());
-            match found.filter(|backup| backup.to_revision == Some(revision)) {
-                Some(backup) => return Ok(backup),
-                None => ensure!(Instant::now() < deadline, "{name} lags: {listing}"),
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            let found = backups.find(|backup| backup.name == name && backup.owner.is_some());
+            listed = found.filter(|backup| backup.to_revision == Some(revision));
+            Ok(listed.is_some())
+        })?;
+        listed.with_context(|| format!("{name} lags: {listing}"))
     }
 
     fn follow(&self, archive: &str, member: &Server) -> Result<KilledOnDrop> {

@@ -7,13 +7,13 @@ mod verdicts;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use quorate_harness::blocking::COMMAND_DEADLINE;
 use quorate_harness::login::Login;
 use quorate_harness::process::{Program, Server, locate, wait_until};
-use quorate_harness::wait::eventually;
+use quorate_harness::wait::{eventually, poll};
 use quorate_proto::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -77,16 +77,15 @@ impl Rehearsal {
 
     /// Repeats `step` until it returns true. Fails if the rehearsal ends before.
     fn until(&mut self, mut step: impl FnMut(&str) -> anyhow::Result<bool>) -> Outcome {
-        let deadline = Instant::now() + COMMAND_DEADLINE;
-        loop {
+        let mut is_done = false;
+        poll(COMMAND_DEADLINE, Duration::from_millis(20), || {
             let has_ended = self.child.try_wait()?.is_some();
-            if step(&self.log())? {
-                return Ok(());
-            }
-            let report = || std::fs::read_to_string(self.dir.path().join("report"));
-            ensure!(!has_ended && Instant::now() < deadline, "{}{}", self.log(), report()?);
-            std::thread::sleep(Duration::from_millis(20));
-        }
+            is_done = step(&self.log())?;
+            Ok(is_done || has_ended)
+        })?;
+        let report = || std::fs::read_to_string(self.dir.path().join("report"));
+        ensure!(is_done, "{}{}", self.log(), report()?);
+        Ok(())
     }
 
     fn wait_for(&mut self, text: &str, count: usize) -> Outcome {

@@ -559,15 +559,13 @@ fn wait_for_metric(
     name: &str,
     is_expected: impl Fn(f64) -> bool,
 ) -> Outcome {
-    let deadline = Instant::now() + DEADLINE;
-    loop {
-        let value = metric(cluster, member, name)?;
-        if is_expected(value) {
-            return Ok(());
-        }
-        ensure!(Instant::now() < deadline, "{name} of member {member} stays {value}");
-        std::thread::sleep(POLL);
-    }
+    let mut value = 0.0;
+    let is_in_time = poll(DEADLINE, POLL, || {
+        value = metric(cluster, member, name)?;
+        Ok(is_expected(value))
+    })?;
+    ensure!(is_in_time, "{name} of member {member} stays {value}");
+    Ok(())
 }
 
 /// Without a majority, requests and streams end with the errors of etcd, and no earlier.

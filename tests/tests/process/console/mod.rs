@@ -15,6 +15,7 @@ use quorate_harness::login::{Login, password};
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::{Ports, Server, run_to_end, wait_until};
 use quorate_harness::tool::Tool;
+use quorate_harness::wait::poll;
 use quorate_proto::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -59,15 +60,15 @@ impl Address {
 
     /// Returns the page once it has all `texts`.
     pub(crate) fn wait_for(&self, route: &str, texts: &[&str]) -> anyhow::Result<String> {
-        let deadline = Instant::now() + DEADLINE;
-        loop {
-            let page = self.get(route)?;
-            let Some(missing) = texts.iter().find(|text| !page.contains(**text)) else {
-                return Ok(page);
-            };
-            ensure!(Instant::now() < deadline, "`{route}` lacks {missing:?}: {page}");
-            std::thread::sleep(POLL);
-        }
+        let mut page = String::new();
+        let mut missing = None;
+        let is_complete = poll(DEADLINE, POLL, || {
+            page = self.get(route)?;
+            missing = texts.iter().find(|text| !page.contains(**text));
+            Ok(missing.is_none())
+        })?;
+        ensure!(is_complete, "`{route}` lacks {missing:?}: {page}");
+        Ok(page)
     }
 }
 

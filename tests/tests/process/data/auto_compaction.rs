@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use quorate_harness::blocking::Client;
 use quorate_harness::process::{START_DEADLINE, Server};
+use quorate_harness::wait::poll;
 
 use crate::{Outcome, quorate};
 
@@ -14,14 +15,9 @@ const POLL: Duration = Duration::from_millis(20);
 /// Polls until `revision` is compacted. Returns false after `patience`.
 fn is_compacted(server: &Server, revision: i64, patience: Duration) -> anyhow::Result<bool> {
     let client = Client::open(&server.url())?;
-    let deadline = Instant::now() + patience;
-    while Instant::now() < deadline {
-        if client.all(revision).is_err_and(|error| error.to_string().contains("compacted")) {
-            return Ok(true);
-        }
-        std::thread::sleep(POLL);
-    }
-    Ok(false)
+    poll(patience, POLL, || {
+        Ok(client.all(revision).is_err_and(|error| error.to_string().contains("compacted")))
+    })
 }
 
 #[test]

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_harness::load::{Session, connect, noise};
@@ -66,18 +66,15 @@ impl Written {
     }
 
     fn wait_for(&self, total: u64, server: &mut Server) -> Outcome {
-        let deadline = Instant::now() + ROUND_DEADLINE;
-        loop {
-            let acknowledged: u64 = self.counts().map(|(_, count)| count).sum();
-            if acknowledged >= total {
-                return Ok(());
-            }
-            server.check_running()?;
-            if Instant::now() > deadline {
-                bail!("{acknowledged} transactions were acknowledged within {ROUND_DEADLINE:?}");
-            }
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        let acknowledged = || self.counts().map(|(_, count)| count).sum::<u64>();
+        let pause = Duration::from_millis(1);
+        let is_in_time = server.poll(ROUND_DEADLINE, pause, |_| Ok(acknowledged() >= total))?;
+        ensure!(
+            is_in_time,
+            "{} transactions were acknowledged within {ROUND_DEADLINE:?}",
+            acknowledged()
+        );
+        Ok(())
     }
 }
 

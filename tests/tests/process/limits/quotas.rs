@@ -1,7 +1,7 @@
 //! Quotas per prefix on real members: every way to write, reloads, permissions and restarts.
 
 use std::io::{Read as _, Write as _};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use prost::Message as _;
@@ -9,6 +9,7 @@ use quorate_harness::login::{Login, verdict};
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::{Ports, Program, START_DEADLINE, Server};
 use quorate_harness::tool::Tool;
+use quorate_harness::wait::poll;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::request_op::Request as Op;
 use quorate_proto::insightpb::QuotasResponse;
@@ -41,15 +42,13 @@ fn quotas(client: &Login) -> anyhow::Result<QuotasResponse> {
 }
 
 fn wait_for(client: &Login, is_done: impl Fn(&QuotasResponse) -> bool) -> Outcome {
-    let deadline = Instant::now() + START_DEADLINE;
-    loop {
-        let reply = quotas(client)?;
-        if is_done(&reply) {
-            return Ok(());
-        }
-        ensure!(Instant::now() < deadline, "{reply:?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let mut reply = QuotasResponse::default();
+    let is_in_time = poll(START_DEADLINE, Duration::from_millis(20), || {
+        reply = quotas(client)?;
+        Ok(is_done(&reply))
+    })?;
+    ensure!(is_in_time, "{reply:?}");
+    Ok(())
 }
 
 #[track_caller]
