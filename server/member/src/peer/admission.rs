@@ -137,6 +137,9 @@ impl Peers {
     /// Restored members begin with equal Raft logs, so Raft would take their keys for equal. A member that joined later
     /// names no snapshot. Its Raft log begins after the restored state, so it replaces the whole state of a peer that
     /// has only been restored.
+    ///
+    /// That does not hold for an initial member that was started empty instead of being restored. It names no snapshot
+    /// either, but may receive the restored state itself. As a leader, it then appends to a peer with another state.
     fn check_snapshot(&self, greeting: &Greeting) -> Result<(), Status> {
         let theirs = &greeting.restored_from;
         match self.shared.restored_from.get() {
