@@ -7,8 +7,8 @@ import os
 import pathlib
 import re
 import subprocess
-import time
 
+from harness.processes import Failed, wait_until
 
 TOP = pathlib.Path(__file__).resolve().parents[3]
 MANIFESTS = TOP / "operator" / "manifests"
@@ -77,19 +77,10 @@ def annotate(name, key, value):
 
 def until(seconds, what, holds):
     """Waits until `holds` returns something true, and returns that. A busy machine gets three times `seconds`."""
-    seconds *= 3
-    give_up = time.monotonic() + seconds
-    while True:
-        try:
-            result = holds()
-            reason = ""
-        except Failure as error:
-            result, reason = None, f" ({error})"
-        if result:
-            return result
-        if time.monotonic() > give_up:
-            raise Failure(f"not within {seconds} s: {what}{reason}")
-        time.sleep(0.5)
+    try:
+        return wait_until(what, holds, 3 * seconds, poll_seconds=0.5, tolerate=(Failure,))
+    except Failed as error:
+        raise Failure(str(error)) from None
 
 
 def conditions(name):
