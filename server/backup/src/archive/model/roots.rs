@@ -285,15 +285,15 @@ impl<'a> Policy<'a> {
         Ok(heads)
     }
 
-    /// Whether the deleted snapshot is among the open, intact ends, and no later snapshot among them has all its writes.
+    /// Whether the deleted snapshot lies in a timeline, is among the open ends, and has no successor among them.
     ///
-    /// The order note of a later snapshot normally covers the deleted one. If that note is offline or corrupt, both
-    /// ends are open. A copy of the deleted snapshot would then be needless, and a deletion that may not write would
-    /// fail. It is safe to do without the note, because signatures prove more than the note claims: the later snapshot
-    /// was not only saved afterwards, but also descends from the deleted one. Without that proof, the state stays.
+    /// The order note of a later snapshot normally covers the deleted one. If that note is offline or corrupt, or an old
+    /// release wrote none, both ends are open. A copy of the deleted snapshot would then be needless, and a deletion
+    /// that may not write would fail. It is safe to do without the note if the rank and the time both show what the note
+    /// would claim, and if the signatures show that the later snapshot descends from the deleted one.
     fn may_be_newest(&self, intact_heads: &[End]) -> Answer<bool> {
         let deleted = self.deleted;
-        if !intact_heads.contains(&End::Base(deleted)) {
+        if !intact_heads.contains(&End::Base(deleted)) || self.graph.homes(&deleted)?.is_empty() {
             return Ok(false);
         }
         for end in intact_heads {
