@@ -27,6 +27,7 @@ mod traces;
 mod transfers;
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use quorate_harness::blocking;
@@ -34,9 +35,9 @@ use quorate_harness::load::{RetryingWriters, Session, connect};
 use quorate_harness::login::{Login, verdict};
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::tls::TlsFiles;
-use quorate_harness::process::{Program, Server};
+use quorate_harness::process::{Program, START_DEADLINE, Server};
 use quorate_harness::release::{Client, Fixture, Release, increments};
-use quorate_harness::wait::eventually;
+use quorate_harness::wait::poll;
 use quorate_proto::etcdserverpb::HashKvRequest;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
@@ -44,6 +45,7 @@ type Outcome = anyhow::Result<()>;
 
 const MEMBERS: usize = 3;
 const WRITES_PER_LEADER: i64 = 50;
+const POLL: Duration = Duration::from_millis(10);
 
 fn current() -> PathBuf {
     env!("CARGO_BIN_EXE_tested-quorate").into()
@@ -82,11 +84,13 @@ fn replace(cluster: &mut Cluster, member: usize, binary: &Path) -> Outcome {
 /// Waits until each member serves new writes to a linearizable read.
 fn wait_for_writes(cluster: &Cluster) -> Outcome {
     let wait_for = |url: &str, wanted: i64| {
-        eventually(|| {
-            let revision = Session::open(url)?.revision()?;
-            ensure!(revision >= wanted, "{url} has revision {revision}, and lacks {wanted}");
-            Ok(revision)
-        })
+        let mut found = Ok(0);
+        let has_revision = poll(START_DEADLINE, POLL, || {
+            found = Session::open(url)?.revision();
+            Ok(found.as_ref().is_ok_and(|revision| *revision >= wanted))
+        })?;
+        ensure!(has_revision, "{url} lacks revision {wanted}: {found:?}");
+        found
     };
     let wanted = wait_for(&cluster[0].url(), 0)? + WRITES_PER_LEADER;
     cluster.urls().iter().try_for_each(|url| wait_for(url, wanted).map(drop))

@@ -122,11 +122,13 @@ fn inherited(cluster: &QuorateCluster) -> PodSettings {
     let PodSettings { image, resources, scheduling, pod_template } = &mut settings;
     // The members do not run a refused tag, and it may not know their flags.
     if has_refused_tag(cluster) {
+        let default = cluster.recorded_image();
         match cluster.status.as_ref().and_then(|status| status.version.clone()) {
             Some(running) => image.tag = Some(running),
-            // The members run a digest, which the status does not name. The spec's repository may lack the default tag, so
-            // the Jobs get the whole default image.
-            None => *image = cluster.recorded_image(),
+            // The members run a digest, which the status does not name, so the Jobs get the default tag. Another
+            // repository may lack that tag.
+            None if image.repository == default.repository => image.tag = default.tag,
+            None => *image = default,
         }
     }
     // A Job needs less memory than a member with the same keys, so the limits stay.

@@ -245,8 +245,8 @@ fn missed_run(found: &ObservedCronJob, now: Timestamp) -> Option<String> {
         .0;
     if let Some((_, warning)) = found.warning.as_ref().filter(|(time, _)| *time > last) {
         return Some(format!(
-            "the CronJob {name} starts no Job: {warning}; let your ResourceQuota or admission policy allow the Job, or \
-             adapt spec.jobs of the cluster"
+            "the CronJob {name} starts no Job: {warning}; if a ResourceQuota or an admission policy refuses the Job, relax \
+             it, or adapt spec.jobs of the cluster"
         ));
     }
     let Some(gap_s) = found.gap_s else {

@@ -259,8 +259,9 @@ fn suspend(draft: &mut Draft, cause: Suspension) {
         }
     }
     let is_intended = cluster.as_ref().is_some_and(|it| is_asleep(it) || !has(it, "Degraded"));
-    let until_it_serves =
-        |cause: &str| format!("suspended: {cause}; backups resume once it serves");
+    let outlook =
+        if draft.schedule.spec.suspend { "" } else { "; backups resume once the cluster serves" };
+    let until_it_serves = |cause: &str| format!("suspended: {cause}{outlook}");
     match cause {
         Suspension::Key(cause) => {
             draft.health.fail("SpecRefused", Some(format!("suspended: {cause}")));

@@ -148,7 +148,9 @@ pub(super) fn failed_save(backups: &[&QuorateBackup]) -> Option<String> {
     let latest = backups.iter().find(|it| has_ended(it)).filter(|it| !is_saved(it))?;
     let reason = latest.status.as_ref()?.message.as_deref().unwrap_or_default();
     let name = latest.name_any();
-    Some(format!("the backup {name} failed: {reason}; see `kubectl logs job/{name}`"))
+    Some(format!(
+        "the backup {name} failed: {reason}; for a day, `kubectl logs job/{name}` has more"
+    ))
 }
 
 pub(super) fn warning_of_save(backup: &QuorateBackup) -> Option<String> {

@@ -346,8 +346,8 @@ impl Pruner<'_, '_> {
         let name = backup.name_any();
         let reason = found.or(known)?;
         Some(format!(
-            "the old backup {name} cannot be deleted: {reason}; the target grows meanwhile, so check that the credentials \
-             may delete"
+            "the old backup {name} cannot be deleted: {reason}; if the target denies the deletion, give the credentials \
+             that permission"
         ))
     }
 

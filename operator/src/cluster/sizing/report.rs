@@ -143,7 +143,9 @@ impl<'a> Volumes<'a> {
             return None;
         }
         let refusal = refusal.map(str::to_owned).or_else(|| self.unexpanded().find_map(infeasible));
-        let field = if self.cluster.has_max_size() { "maxSize" } else { "size" };
+        let has_grown =
+            bytes(&self.cluster.spec.storage.size) < Some(self.cluster.sizes.storage_bytes);
+        let field = if self.cluster.has_max_size() && has_grown { "maxSize" } else { "size" };
         let refused = refusal.map(|refusal| {
             let message = format!(
                 "{refusal}; if a ResourceQuota or the driver limits the size, raise that limit or lower storage.{field} \

@@ -186,7 +186,8 @@ fn without_quorum(situation: &Situation, wait: &Wait) -> Vec<String> {
         _ => parts.push(format!(
             "{RECOVER_QUORUM} acts only once a majority counts as lost and all other members respond; a member counts as \
              lost if its node is gone or its pod cannot get a node or its volume for longer than repair.after, or if you \
-             give up its data by `kubectl -n {namespace} delete pvc/PVC pod/POD --wait=false`"
+             give up its data by `kubectl -n {namespace} delete pvc/PVC pod/POD --wait=false`, which is wrong for a pod that \
+             only waits for an image, a ConfigMap or an IP address, because its data is intact"
         )),
     }
     parts.extend(waiting_replacement(cluster, observed));

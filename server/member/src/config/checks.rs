@@ -150,7 +150,8 @@ fn warn_of_time_units(settings: &Settings, notices: &mut Vec<String>) {
         && hours >= RETENTION_HOURS_UNUSUAL
     {
         notices.push(format!(
-            "{} keeps {hours} hours of history; if you meant less, add a unit, as in 30m, or set {} to revision",
+            "{} keeps {hours} hours of history; if you meant less, add a unit, as in 30m, or set {} to revision; \
+             otherwise write {hours}h",
             settings.label(RETENTION),
             settings.label("auto-compaction-mode")
         ));

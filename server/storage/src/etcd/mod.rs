@@ -64,9 +64,9 @@ pub enum EtcdError {
     )]
     NoWal { path: PathBuf },
     #[error(
-        "cannot use {}: {what}; if etcd still starts on this directory, let it catch up, and replace each member whose hash \
-         differs in `etcdctl endpoint hashkv --cluster`. Then put one key, and stop etcd with SIGTERM. \
-         Otherwise migrate the other members, and then replace this member",
+        "cannot use {}: {what}; if etcd still starts on this directory, let it catch up, and run `etcdctl endpoint hashkv \
+         --cluster --rev REVISION` with the current revision. If a member's hash differs from that of the majority, replace \
+         that member. Then put one key, and stop etcd with SIGTERM. If etcd does not start, migrate the other members, and then replace this member",
         path.display()
     )]
     Corrupt { path: PathBuf, what: String },

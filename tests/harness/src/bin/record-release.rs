@@ -1,7 +1,6 @@
 //! Records the data and the interfaces of a release. `tests/data/releases/add` runs this binary.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::Parser;

@@ -26,6 +26,7 @@ use tokio::task::LocalSet;
 use tonic::transport::Channel;
 
 use crate::process::tls;
+use crate::raw::WIDE_WINDOW_BYTES;
 
 mod failover;
 mod gateway;
@@ -112,6 +113,17 @@ pub async fn connect(url: &str) -> anyhow::Result<Channel> {
 /// Opens one connection, and never another. After its loss, all RPCs of the channel fail.
 pub async fn connect_once(url: &str) -> anyhow::Result<Channel> {
     let connected = connector(url)?.dial_once().connect().await.map_err(anyhow::Error::msg);
+    connected.with_context(|| format!("cannot connect to {url}"))
+}
+
+/// As [`connect_once`], with windows that never slow a backup or a watch down.
+pub async fn connect_wide(url: &str) -> anyhow::Result<Channel> {
+    let connector = connector(url)?.with(|endpoint| {
+        endpoint
+            .initial_stream_window_size(WIDE_WINDOW_BYTES)
+            .initial_connection_window_size(WIDE_WINDOW_BYTES)
+    });
+    let connected = connector.dial_once().connect().await.map_err(anyhow::Error::msg);
     connected.with_context(|| format!("cannot connect to {url}"))
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use prost::Message as _;
-use quorate_harness::load::{WatchStream, connect_once};
+use quorate_harness::load::{WatchStream, connect_wide};
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::response_op::Response;
@@ -171,7 +171,7 @@ impl Members {
     pub(crate) async fn connect(urls: &[String]) -> anyhow::Result<Self> {
         let mut channels = Vec::new();
         for url in urls {
-            channels.push(connect_once(url).await?);
+            channels.push(connect_wide(url).await?);
         }
         Ok(Self { urls: urls.to_vec(), channels, requests: 0 })
     }
@@ -227,7 +227,7 @@ impl Members {
             prev_kv: true,
             ..Default::default()
         };
-        let channel = connect_once(&self.urls[0]).await?;
+        let channel = connect_wide(&self.urls[0]).await?;
         let mut watcher = WatchStream::open_with(channel, &all_objects, 1).await?;
         let watching = tokio::spawn(async move { watcher.take(u64::MAX).await });
 
