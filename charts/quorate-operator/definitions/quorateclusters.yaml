@@ -653,7 +653,7 @@ spec:
                     - error
                     type: string
                   quotaBytes:
-                    description: "Size of the data after which writes are refused. `storage.size` should be five times as much. A change restarts no member of version 0.9 or later. Default: a fifth of the smallest volume, and at least 2Gi from 8Gi on."
+                    description: "Size of the data after which writes are refused. `storage.size` should be five times as much. A change restarts no member. Default: a fifth of the smallest volume, and at least 2Gi from 8Gi on."
                     x-kubernetes-int-or-string: true
                   snapshotCount:
                     default: 10000
@@ -4209,7 +4209,7 @@ spec:
                 description: The PVC of each member.
                 properties:
                   maxSize:
-                    description: "Lets the PVCs grow up to this size, and makes `size` a minimum. They double whenever the live data has reached half of their quota. Needs version 0.9 in `image`, and a StorageClass that expands volumes. Default: no growth."
+                    description: "Lets the PVCs grow up to this size, and makes `size` a minimum. They double whenever the live data has reached half of their quota. Needs a StorageClass that expands volumes. Default: no growth."
                     x-kubernetes-int-or-string: true
                   onDelete:
                     default: Retain
@@ -4412,7 +4412,7 @@ spec:
                 type: string
               conditions:
                 default: []
-                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`, `OutOfMemory`, `SlowDisk`, `SmallStorage`, `Stalled`, `StorageLimited` and `TemplateEdited` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`. A new cluster is `Withheld` while its backups may have newer data. `OldRelease` is true while the members or the backup Jobs have an image before 0.8."
+                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Colocated`, `Copied`, `NewerBackup`, `OldStorageClass`, `OutOfMemory`, `SlowDisk`, `SmallStorage`, `Stalled`, `StorageLimited` and `TemplateEdited` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`. A new cluster is `Withheld` while its backups may have newer data. `OldRelease` is true while the members or the backup Jobs have an image that the operator no longer supports."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
