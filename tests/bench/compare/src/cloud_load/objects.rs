@@ -40,7 +40,7 @@ struct Object {
     mod_revision: i64,
 }
 
-/// What the load knows of the store. An object is named by its position.
+/// The load's record of the store. An object is named by its position.
 #[derive(Debug)]
 pub(crate) struct Store {
     pub(crate) rng: Rng,

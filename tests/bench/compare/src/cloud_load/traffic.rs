@@ -136,7 +136,7 @@ impl Requests {
         Ok(())
     }
 
-    /// Waits for the open requests. Those that do not end in time count as failed.
+    /// Waits for the open requests. Requests that do not end in time count as failed.
     async fn drain(mut self, store: &mut Store) -> anyhow::Result<Tally> {
         let deadline = Instant::now() + DRAIN_TIME_MAX;
         while !self.open.is_empty() {
