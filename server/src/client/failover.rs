@@ -1,7 +1,7 @@
 //! The connection to a cluster: finds a member that answers, and repeats what is safe to repeat.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::Write as _;
 use std::time::Duration;
 
@@ -26,6 +26,8 @@ const UNTRUSTED: &str = "an advertised URL gets no password or token if it lacks
 /// The refusal of a member change that would endanger the quorum. Its code is `Unavailable`, like that of a timeout, but
 /// the leader refuses before it proposes the change.
 const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
+/// A learner's refusal of most RPCs. The learner refuses before it does anything, so any request is safe to repeat.
+const NOT_FOR_LEARNER: &str = "etcdserver: rpc not supported for learner";
 /// Stands for no time limit. [`Duration::MAX`] would be too long for an [`Instant`].
 pub(crate) const UNLIMITED: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
@@ -170,6 +172,7 @@ impl FailoverClient {
         let deadline = self.deadline();
         let mut logins = 0;
         let mut failures = Failures::new();
+        let mut learners = HashSet::new();
         loop {
             let connection = self.connect_after(&mut failures, deadline).await?;
             let endpoint = connection.endpoint.clone();
@@ -179,6 +182,10 @@ impl FailoverClient {
             match reply.map_err(|_| unsure(self.timed_out(&endpoint, action, &failures)))? {
                 Ok(reply) => return Ok(reply.into_inner()),
                 Err(status) if self.renews_login(status.message(), &mut logins) => {}
+                Err(status) if self.leaves_learner(&endpoint, &status, &mut learners, deadline) => {
+                    failures.insert(endpoint, reason(&status));
+                    sleep(RETRY_INTERVAL).await;
+                }
                 Err(status) if is_repeatable && self.retries(&status, deadline) => {
                     failures.insert(endpoint, reason(&status));
                     self.leave(&status);
@@ -190,6 +197,38 @@ impl FailoverClient {
                 Err(status) => return Err(self.give_up(&endpoint, action, &status)),
             }
         }
+    }
+
+    /// Leaves `endpoint` if it has refused a request as a learner, and another endpoint may be a voter. Returns whether to
+    /// repeat the request. `learners` collects the endpoints that have refused this request.
+    ///
+    /// While the voters are down or elect a leader, the client comes back to the learner. A patient client then goes on
+    /// until its deadline.
+    pub(crate) fn leaves_learner(
+        &self,
+        endpoint: &str,
+        status: &Status,
+        learners: &mut HashSet<String>,
+        deadline: Instant,
+    ) -> bool {
+        if status.message() != NOT_FOR_LEARNER {
+            return false;
+        }
+        let is_first_refusal = learners.insert(endpoint.to_owned());
+        let may_have_voter = self.options.endpoints.iter().any(|other| !learners.contains(other));
+        // The next attempt needs time too, or a timeout would hide the refusal.
+        let has_time = Instant::now() + 2 * RETRY_INTERVAL < deadline;
+        let may_repeat = is_first_refusal || (self.options.is_patient && has_time);
+        if !(may_have_voter && may_repeat) {
+            return false;
+        }
+        // A concurrent call may have moved on to a voter already.
+        let is_connected =
+            self.connection.borrow().as_ref().is_some_and(|current| current.endpoint == endpoint);
+        if is_connected {
+            self.leave(status);
+        }
+        true
     }
 
     /// After a lost connection, the next call of an impatient client dials anew. That reads renewed certificates.
@@ -239,10 +278,17 @@ impl FailoverClient {
         failures: &mut Failures,
         deadline: Instant,
     ) -> Result<Connection, CallError> {
+        let mut learners = HashSet::new();
         let failure = loop {
             let member = self.dial(failures, deadline).await?;
             match timeout_at(deadline, member.log_in()).await {
                 Ok(Ok(())) => return Ok(member),
+                Ok(Err(status))
+                    if self.leaves_learner(&member.endpoint, &status, &mut learners, deadline) =>
+                {
+                    failures.insert(member.endpoint.clone(), reason(&status));
+                    sleep(RETRY_INTERVAL).await;
+                }
                 Ok(Err(status)) if self.retries(&status, deadline) => {
                     failures.insert(member.endpoint.clone(), reason(&status));
                     self.leave(&status);

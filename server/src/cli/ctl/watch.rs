@@ -2,6 +2,7 @@
 //!
 //! A lost connection does not end a watch: it goes on at the next endpoint, with the revision after the last event.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::io::BufRead as _;
 use std::process::{Command, ExitStatus};
@@ -65,6 +66,8 @@ pub(super) struct Watch<'a> {
     /// Begins after the last event.
     create: WatchCreateRequest,
     stream: Option<Stream>,
+    /// The endpoints that have refused as learners since the watch was last created.
+    learners: HashSet<String>,
 }
 
 struct Stream {
@@ -75,7 +78,7 @@ struct Stream {
 
 impl<'a> Watch<'a> {
     pub(super) fn new(client: &'a Client, create: WatchCreateRequest) -> Self {
-        Self { client, create, stream: None }
+        Self { client, create, stream: None, learners: HashSet::new() }
     }
 
     /// Returns the next events or progress. After a reply that is `canceled`, no other follows.
@@ -90,6 +93,7 @@ impl<'a> Watch<'a> {
                 Ok(Some(reply)) if reply.created && !reply.canceled => {
                     self.follow(reply.header.map_or(0, |header| header.revision), true);
                     logins = 0;
+                    self.learners.clear();
                     continue;
                 }
                 Ok(Some(reply))
@@ -122,7 +126,7 @@ impl<'a> Watch<'a> {
     }
 
     /// Opens the watch at the connected member. Returns `None` if another member has to be tried.
-    async fn open(&self) -> Result<Option<Stream>, Failure> {
+    async fn open(&mut self) -> Result<Option<Stream>, Failure> {
         let member = self.client.connect(self.client.failover.deadline()).await?;
         let (requests, queue) = mpsc::channel(REQUESTS_MAX);
         let create = RequestUnion::CreateRequest(self.create.clone());
@@ -141,11 +145,13 @@ impl<'a> Watch<'a> {
     }
 
     /// Leaves a member after a failure that another member may not have.
-    async fn give_up(&self, endpoint: &str, status: Status) -> Result<(), Failure> {
-        if !is_lost(&status) {
+    async fn give_up(&mut self, endpoint: &str, status: Status) -> Result<(), Failure> {
+        let failover = &self.client.failover;
+        if is_lost(&status) {
+            failover.leave(&status);
+        } else if !failover.leaves_learner(endpoint, &status, &mut self.learners, failover.deadline()) {
             return Err(refusal(endpoint, "watch", &status));
         }
-        self.client.failover.leave(&status);
         sleep(RETRY_INTERVAL).await;
         Ok(())
     }

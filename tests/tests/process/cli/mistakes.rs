@@ -172,6 +172,34 @@ fn wrong_port_as_an_endpoint_is_named() -> Outcome {
 }
 
 #[test]
+fn commands_move_on_from_a_learner() -> Outcome {
+    let voter = Server::start(&quorate())?;
+    let ports = Ports::free()?;
+    let add = format!("ctl member add b --learner --peer-urls {}", ports.peer_url());
+    let added = output(&voter.url(), &add)?;
+    let id = added.split_whitespace().nth(1).context("the output names the member")?;
+    let join = format!("--join={}", voter.peer_url());
+    let learner = Server::spawn(&quorate().with(&["--name=b", &join]), ports)?;
+    until("the learner alone refuses a put", || {
+        Ok(run(&learner.url(), "ctl put a 0")?.errors.contains("not supported for learner"))
+    })?;
+
+    let both = format!("{},{}", learner.url(), voter.url());
+    ensure!(output(&both, "ctl put a 1")? == "OK\n");
+    ensure!(output(&both, "ctl get a")? == "a\n1\n");
+    ensure!(output(&both, "ctl --user a:b get a")? == "a\n1\n");
+    ensure!(output(&both, "ctl member list")?.lines().count() == 2);
+    output(&both, "ctl lock name true")?;
+    output(&both, &format!("snapshot save {}", voter.folder().join("saved.db").display()))?;
+    let tool = Tool { path: quorate().path, endpoints: both.clone() };
+    let watched = tool.run_until(&["ctl", "watch", "a", "--rev=1"], "", "PUT")?;
+    ensure!(watched.out.contains("PUT"), "{watched:?}");
+    until("the learner is promoted", || {
+        Ok(run(&both, &format!("ctl member promote {id}"))?.code == Some(0))
+    })
+}
+
+#[test]
 fn folder_above_an_archive_names_the_archive() -> Outcome {
     let (mut it, bucket) = (Fixture::start(&quorate())?, Bucket::start()?);
     it.variables = bucket.variables();
