@@ -135,7 +135,7 @@ async fn find_by_callers(
 }
 
 /// Returns whether a URL is a Unix socket or a loopback address.
-fn is_local(url: &str) -> bool {
+pub(crate) fn is_local(url: &str) -> bool {
     host_of(url).is_none_or(|host| {
         host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     })

@@ -19,6 +19,7 @@ mod roster;
 mod tls;
 mod withdrawal;
 
+pub(crate) use cluster::is_local;
 pub use damage::mark_after_panic;
 pub(crate) use options::{compression, setup};
 pub(crate) use tls::write_private;

@@ -175,6 +175,8 @@ pub struct JoinConfig {
     pub start_dir: Option<PathBuf>,
     /// Set while the initial members are unknown or unchecked. Until then the member neither forms nor joins a cluster.
     pub first_start: Option<FirstStart>,
+    /// Whether this member is the only initial member because no setting lists or finds any members.
+    pub is_alone_by_default: bool,
     /// The reasons not to create a new member with these settings.
     mistakes: Vec<mistakes::Mistake>,
 }

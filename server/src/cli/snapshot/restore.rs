@@ -41,7 +41,7 @@ use super::terminal::Terminal;
 use crate::cli::common::flags::{ArgForms as _, Sourced, WithSource, hex_id};
 use crate::cli::common::member_flags::MemberFlags;
 use crate::cli::discovery::find_members;
-use crate::lifecycle::setup;
+use crate::lifecycle::{is_local, setup};
 
 /// The first number that `--bump-revision` and `--min-revision` refuse.
 const RAISE_END: i64 = 1 << 62;
@@ -277,6 +277,7 @@ pub(super) async fn run(
     };
     let find_setup = async || discovered_setup(&mut config).await;
     restore::restore(&Terminal, &request, &attempt, find_setup, report).await?;
+    warn_if_alone(&config);
     report_auth(&config, job, attempt, report);
     Ok(())
 }
@@ -333,6 +334,7 @@ pub(in crate::cli) async fn restore_with(
     };
     let bump_revision = member.options.bump_revision;
     member.restore_snapshot(place, &keyring, !args.skip_hash_check).await?;
+    warn_if_alone(config);
     // Users of these commands expect etcd's default, which keeps the revision.
     if bump_revision > 0 && args.bump_revision.typed.is_none() {
         super::terminal::warn(&format!(
@@ -341,6 +343,23 @@ pub(in crate::cli) async fn restore_with(
         ));
     }
     Ok(())
+}
+
+/// Warns if a member that other hosts can reach was restored without a list of members.
+///
+/// A host that has joined its cluster later has no such list in its settings. It would serve as a cluster of one, beside
+/// the cluster that the other hosts restore.
+fn warn_if_alone(config: &Config) {
+    let mut urls = config.cluster.members.iter().flat_map(|member| &member.peer_urls);
+    if config.join.is_alone_by_default && urls.any(|url| !is_local(url)) {
+        super::terminal::warn(&format!(
+            "no list of members is given, so {} is the only member of the restored cluster, and will accept writes on \
+             its own. If it belongs to a larger cluster, do not start it: move {} aside, and restore again with the same \
+             --initial-cluster (ETCD_INITIAL_CLUSTER) as on the other hosts",
+            config.cluster.to_flag(),
+            config.member.data_dir.join("member").display()
+        ));
+    }
 }
 
 fn backups<'a>(

@@ -200,6 +200,28 @@ fn commands_move_on_from_a_learner() -> Outcome {
 }
 
 #[test]
+fn restore_without_a_list_of_members_draws_a_warning() -> Outcome {
+    let server = Server::start(&quorate())?;
+    let folder = server.folder().display();
+    output(&server.url(), &format!("snapshot save {folder}/saved.db"))?;
+    // A restore dials no peer URL.
+    let cases = [
+        ("http://c.test:2380", "", true),
+        ("http://c.test:2380", " --initial-cluster=c=http://c.test:2380", false),
+        ("http://127.0.0.1:2380", "", false),
+    ];
+    for (number, (url, list, is_warned)) in cases.into_iter().enumerate() {
+        let flags = format!("--name=c --initial-advertise-peer-urls={url}{list}");
+        let line = format!("snapshot restore {folder}/saved.db --data-dir={folder}/{number} {flags}");
+        let ended = run(&server.url(), &line)?;
+        ensure!(ended.code == Some(0) && !ended.out.contains("only member"), "{line}: {ended:?}");
+        let warning = format!("c={url} is the only member");
+        ensure!(ended.errors.contains(&warning) == is_warned, "{line}: {ended:?}");
+    }
+    Ok(())
+}
+
+#[test]
 fn folder_above_an_archive_names_the_archive() -> Outcome {
     let (mut it, bucket) = (Fixture::start(&quorate())?, Bucket::start()?);
     it.variables = bucket.variables();
