@@ -108,6 +108,9 @@ impl Connection {
         let channel = connector.connect().await.map_err(|reason| {
             match connector.failed_by_own_certificate() {
                 true => ConnectError::Invalid(reason),
+                false if connector.handshake_failure().is_some() => {
+                    ConnectError::Unreachable(with_usual_purpose(endpoint, reason))
+                }
                 false => ConnectError::Unreachable(reason),
             }
         })?;
@@ -184,7 +187,9 @@ impl Connection {
 
     /// Returns why the first request on this connection failed.
     pub(super) fn explain(&self, status: &Status) -> String {
-        self.credentials.explain(&self.endpoint, &self.connector, status)
+        let reason = self.credentials.explain(&self.endpoint, &self.connector, status);
+        let is_closed = std::error::Error::source(status).is_some();
+        if is_closed { with_usual_purpose(&self.endpoint, reason) } else { reason }
     }
 }
 
@@ -219,6 +224,24 @@ pub(super) fn reason(status: &Status) -> String {
     }
 }
 
+/// Adds the purpose that the port of `endpoint` has in the manual, unless that port is for clients.
+///
+/// A member's other ports name their purpose in the refusal of an RPC. But no RPC gets through after a failed TLS
+/// handshake, or to the archiver, which lacks HTTP/2. Then the number of the port is the only sign.
+fn with_usual_purpose(endpoint: &str, reason: String) -> String {
+    let port = endpoint.trim_end_matches('/').rsplit_once(':').map_or("", |(_, port)| port);
+    let purpose = match port {
+        "2380" => "other members",
+        "2381" => "metrics",
+        "2382" => "the archiver's metrics",
+        _ => return reason,
+    };
+    format!(
+        "port {port} is usually for {purpose}, and clients use a port of --listen-client-urls, usually 2379; if this \
+         port is right: {reason}"
+    )
+}
+
 /// Whether another member may answer where this one did not.
 pub(crate) fn is_lost(status: &Status) -> bool {
     status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
@@ -227,6 +250,22 @@ pub(crate) fn is_lost(status: &Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failed_connection_names_the_usual_purpose_of_its_port() {
+        let explain = |endpoint: &str| with_usual_purpose(endpoint, "broken pipe".to_owned());
+        for (endpoint, start) in [
+            ("https://host:2380", "port 2380 is usually for other members"),
+            ("https://[::1]:2381/", "port 2381 is usually for metrics"),
+            ("host:2382", "port 2382 is usually for the archiver's metrics"),
+        ] {
+            let text = explain(endpoint);
+            assert!(text.starts_with(start) && text.ends_with("broken pipe"), "{text}");
+        }
+        for endpoint in ["https://host:2379", "host:12380", "https://host"] {
+            assert_eq!(explain(endpoint), "broken pipe");
+        }
+    }
 
     #[test]
     fn page_instead_of_a_response_points_to_the_client_port() {
