@@ -79,13 +79,14 @@ fn takes_member_flags(args: &[OsString]) -> bool {
 }
 
 /// The names of flags in other programs, and the flags of this one.
-const FOREIGN_FLAGS: [(&str, &str); 6] = [
+const FOREIGN_FLAGS: [(&str, &str); 7] = [
     ("--port", "--listen-client-urls"),
     ("--host", "--listen-client-urls"),
     ("--bind", "--listen-client-urls"),
     ("--listen", "--listen-client-urls"),
     ("--dir", "--data-dir"),
     ("--datadir", "--data-dir"),
+    ("--compression", "--quorate-compress"),
 ];
 
 /// Names what the user probably meant, where clap would name a flag with similar letters.

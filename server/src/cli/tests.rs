@@ -73,6 +73,7 @@ fn flag_with_a_wrong_prefix_suggests_the_real_flag() {
         let Some(bare) = name.strip_prefix("quorate-") else { continue };
         assert!(error(&format!("--{bare}")).contains(&format!("exists: '--{name}'")), "{bare}");
     }
+    assert!(error("--compression").contains("exists: '--quorate-compress'"));
     assert!(error("--quorate-join=http://a:1").contains("exists: '--join'"));
     for command in ["snapshot restore a.db", "snapshot resume a", "migrate"] {
         let text = error(&format!("{command} --compress"));

@@ -73,6 +73,8 @@ pub enum KeyMistake {
     Wildcard,
     /// The text has quotes that neither a shell nor YAML has removed, such as the curly ones of a word processor.
     Quotes,
+    /// The text ends in a carriage return, as a line of a script with Windows line endings does.
+    CarriageReturn,
 }
 
 impl KeyMistake {
@@ -81,6 +83,9 @@ impl KeyMistake {
             '"', '\'', '`', '\u{2018}', '\u{2019}', '\u{201a}', '\u{201c}', '\u{201d}', '\u{201e}',
             '\u{ab}', '\u{bb}',
         ];
+        if text.ends_with('\r') {
+            return Some(Self::CarriageReturn);
+        }
         if text.starts_with(QUOTES) || text.ends_with(QUOTES) {
             return Some(Self::Quotes);
         }
@@ -92,6 +97,7 @@ impl KeyMistake {
 pub fn prefix_warning(prefix: &str) -> Option<String> {
     let (cause, remedy) = match KeyMistake::of(prefix)? {
         KeyMistake::Wildcard => ("a prefix has no wildcards", "write only the start of the keys"),
+        KeyMistake::CarriageReturn => ("the prefix ends in a carriage return", "remove that character"),
         KeyMistake::Quotes => {
             ("the quotes are part of the prefix", "write one pair of straight quotes")
         }

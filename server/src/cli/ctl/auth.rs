@@ -300,7 +300,7 @@ async fn grant(client: &Client, args: &PermissionArgs) -> Result<Done, Failure> 
     let [role, access, key, end @ ..] = &args.words[..] else { return Err(misuse()) };
     let access = Type::from_str_name(&name(access)?.to_uppercase()).ok_or_else(misuse)?;
     let (key, range_end) = permission_range(args, key, end.first())?;
-    let warning = permission_warning(&String::from_utf8_lossy(&key), range_end.is_empty());
+    let warning = permission_warning(&String::from_utf8_lossy(&key), &String::from_utf8_lossy(&range_end));
     let perm = Some(Permission { perm_type: access.into(), key, range_end });
     let request = pb::AuthRoleGrantPermissionRequest { name: name(role)?, perm };
     let line = format!("Role {} updated", request.name).into();
@@ -309,8 +309,10 @@ async fn grant(client: &Client, args: &PermissionArgs) -> Result<Done, Failure> 
     Ok(Done { header, line })
 }
 
-/// Returns a warning if a permission seems to cover other keys than its user means. `is_single` tells that it has no range.
-fn permission_warning(key: &str, is_single: bool) -> Option<String> {
+/// Returns a warning if a permission seems to cover other keys than its user means.
+fn permission_warning(key: &str, range_end: &str) -> Option<String> {
+    let is_single = range_end.is_empty();
+    let is_like_prefix = |text: &str| text.ends_with(['/', ':']);
     let (cause, remedy) = match KeyMistake::of(key) {
         Some(KeyMistake::Wildcard) => {
             ("a key has no wildcards", "grant the start of the keys with --prefix")
@@ -318,7 +320,16 @@ fn permission_warning(key: &str, is_single: bool) -> Option<String> {
         Some(KeyMistake::Quotes) => {
             ("the quotes are part of the key", "grant it without the quotes")
         }
-        None if is_single && key.ends_with(['/', ':']) => {
+        Some(KeyMistake::CarriageReturn) => {
+            ("the key ends in a carriage return", "grant it from a script without Windows line endings")
+        }
+        None if is_like_prefix(key) && is_like_prefix(range_end) => {
+            return Some(format!(
+                "the second key ends a range, so this permission covers every key from {key:?} up to {range_end:?}; if you \
+                 meant two prefixes, revoke it with `role revoke-permission`, and grant each one with --prefix"
+            ));
+        }
+        None if is_single && is_like_prefix(key) => {
             ("--prefix is missing", "grant it again with that flag")
         }
         None => return None,

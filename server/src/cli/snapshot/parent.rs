@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use quorate_backup::archive::{Archive, ArchiveError};
 use quorate_backup::commands::error::SnapshotError;
 use quorate_backup::encryption::Keyring;
-use quorate_backup::location::{Folder, Location, LocationError};
+use quorate_backup::location::{Folder, Location, LocationError, StoreRefusal};
 use quorate_base::text::escaped;
 use quorate_proto::jobs::Fault;
 
@@ -23,9 +23,30 @@ pub(super) async fn explained<T>(
     match command.await {
         Err(error) if finds_no_backup(&error) => Err(match backups_below(place).await {
             Some(reason) => SnapshotError::Parent { reason, error: Box::new(error) },
+            None if lacks_object(&error) => {
+                let remedy = match place.parent() {
+                    Some(parent) => format!(" against `quorate snapshot list {parent}`"),
+                    None => String::new(),
+                };
+                let reason = format!(
+                    "there is no snapshot or archive at {place}; check the name{remedy} ({error})"
+                );
+                SnapshotError::Parent { reason, error: Box::new(error) }
+            }
             None => error,
         }),
         result => result,
+    }
+}
+
+/// Returns whether a bucket lacks the object that the command names. The store's own text for that is only a code.
+fn lacks_object(error: &SnapshotError) -> bool {
+    match error {
+        SnapshotError::Snapshot(LocationError::Refused { refusal, .. }) => {
+            matches!(refusal, StoreRefusal::NoObject)
+        }
+        SnapshotError::During { error, .. } => lacks_object(error),
+        _ => false,
     }
 }
 

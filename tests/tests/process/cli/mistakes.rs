@@ -107,7 +107,7 @@ fn revert_that_misses_its_keys_draws_a_warning() -> Outcome {
     output(&server.url(), "ctl put cart/1 right")?;
     output(&server.url(), "ctl put cart/1 wrong")?;
     for (prefix, is_missed) in
-        [("cart/*", true), ("\u{201c}cart/\u{201d}", true), ("cart/", false), ("shop/", false)]
+        [("cart/*", true), ("cart/\r", true), ("\u{201c}cart/\u{201d}", true), ("cart/", false), ("shop/", false)]
     {
         let ended = run(&server.url(), &format!("ctl revert --prefix {prefix} --to-revision 2"))?;
         ensure!(ended.code == Some(0), "{prefix}: {ended:?}");
@@ -125,6 +125,8 @@ fn permission_that_misses_its_keys_draws_a_warning() -> Outcome {
         ("cart/* --prefix", "no wildcards, so this permission covers a range"),
         ("\u{201c}cart/\u{201d} --prefix", "the quotes are part of the key"),
         ("cart/", "--prefix is missing"),
+        ("cart/\r --prefix", "ends in a carriage return"),
+        ("cart/ orders/", "covers every key from \"cart/\" up to \"orders/\""),
         ("cart/ --prefix", ""),
         ("cart/ cart0", ""),
         ("cart/ --from-key", ""),
@@ -241,6 +243,10 @@ fn folder_above_an_archive_names_the_archive() -> Outcome {
     }
     let ended = run(&it.server.url(), &format!("ctl undelete a --source {directory}"))?;
     ensure!(ended.code == Some(1) && ended.errors.contains("name its archive"), "{ended:?}");
+
+    let mistyped = ["restore", "s3://bucket/shop/archiv", "--data-dir=restored"];
+    let advice = ["there is no snapshot or archive at", "`quorate snapshot list s3://bucket/shop"];
+    assert_fails(&mut it.command(&mistyped), &advice)?;
 
     let mut save = it.command(&["save", "s3://bucket/saved/1.db", "--endpoints", &it.server.url()]);
     ensure!(save.output()?.status.success());

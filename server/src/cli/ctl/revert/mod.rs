@@ -144,6 +144,7 @@ pub(super) async fn run(client: &Client, args: &RevertArgs) -> Result<(), Failur
 fn warn_of_prefix(prefix: &str) {
     let cause = match KeyMistake::of(prefix) {
         Some(KeyMistake::Wildcard) => "a prefix has no wildcards",
+        Some(KeyMistake::CarriageReturn) => "the prefix ends in a carriage return",
         Some(KeyMistake::Quotes) => "the quotes are part of the prefix",
         None => return,
     };
