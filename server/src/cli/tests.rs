@@ -84,3 +84,12 @@ fn flag_with_a_wrong_prefix_suggests_the_real_flag() {
     }
     assert!(!error("snapshot save a.db --compress").contains("--quorate-compress"));
 }
+
+#[test]
+fn forbidden_data_directory_points_to_chown() {
+    let error = quorate_storage::data_dir::DataDirError::Forbidden {
+        path: "/data/member/wal".into(),
+        above: "/data/member".into(),
+    };
+    assert!(error.to_string().contains("`chown -R`"), "{error}");
+}

@@ -82,8 +82,8 @@ pub(super) fn explain(marker: &Path, has_served: bool) -> String {
     format!(
         "peers have reported that this member belongs to their cluster, and has lost its data.{save} \
          Mount the member's disk at {data_dir}. If that disk is lost, move the directory aside, run `etcdctl member \
-         remove` and `etcdctl member add`, and start the member with an empty data directory and --join. If you have \
-         discarded that cluster, and want this member to serve alone, delete {}",
+         remove` and `etcdctl member add --learner`, start the member with an empty data directory and --join, and \
+         promote it. If you have discarded that cluster, and want this member to serve alone, delete {}",
         marker.display()
     )
 }

@@ -39,8 +39,8 @@ const DIVERGED: &str = "diverged";
 const FORKED: &str = "forked";
 /// The most specific verdict comes first.
 const VERDICTS: [&str; 4] = [FORKED, DIVERGED, OWN_WRITES, POSSIBLE_OWN_WRITES];
-const REPLACE: &str = "move the directory aside, run `etcdctl member remove` and `etcdctl member add`, and start the \
-                       member with an empty data directory";
+const REPLACE: &str = "move the directory aside, run `etcdctl member remove` and `etcdctl member add --learner`, \
+                       start the member with an empty data directory, and promote it";
 /// The longest time for which the comparison with a peer delays the exit.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECT_POLL: Duration = Duration::from_millis(50);

@@ -162,8 +162,8 @@ pub enum Fatal {
     #[error(
         "this member has acknowledged entry {index} of the Raft log, but its WAL lacks that entry: the data directory \
          is an older copy, or the disk has lost writes. If the current data directory still exists, start on that one. \
-         Otherwise move this directory aside, run `etcdctl member remove` and `etcdctl member add`, and start the member \
-         with an empty data directory"
+         Otherwise move this directory aside, run `etcdctl member remove` and `etcdctl member add --learner`, start the \
+         member with an empty data directory, and promote it"
     )]
     RolledBack { index: u64 },
     #[error(

@@ -56,8 +56,8 @@ pub enum JoinError {
     #[error(
         "member {id:x} ({name:?}) of cluster {cluster_id:x} has {url} already, but the data directory is empty: this \
          member has lost its data. Run `etcdctl member remove {id:x}` and then `etcdctl member add {name} \
-         --peer-urls={url}`, and start it again with the --initial-cluster and --initial-cluster-state=existing that \
-         this command prints"
+         --learner --peer-urls={url}`, start it again with the --initial-cluster and --initial-cluster-state=existing \
+         that this command prints, and promote it"
     )]
     DataLost { cluster_id: u64, id: u64, name: String, url: String },
 }
@@ -709,5 +709,6 @@ mod tests {
         assert!(find(&[list(8, ""), list(7, "a")], &own).unwrap().is_ok());
         let lost = find(&[list(7, ""), list(8, "a")], &own).unwrap().unwrap_err();
         assert!(lost.to_string().contains("etcdctl member remove 5"), "{lost}");
+        assert!(lost.to_string().contains("--learner --peer-urls="), "{lost}");
     }
 }

@@ -114,14 +114,14 @@ pub enum RunError {
     Damaged(String),
     #[error(
         "this member was removed from the cluster; to add the member again, move its data directory aside, run \
-         `etcdctl member add` and start it with an empty data directory"
+         `etcdctl member add --learner`, start it with an empty data directory, and promote it"
     )]
     Removed,
     #[error(
         "the cluster knows this member with other data, which this member has lost; move its data directory aside, \
-         run `etcdctl member remove` and `etcdctl member add`, and start it with an empty data directory. If you have \
-         just restored this member, the cluster from before the restore still has a leader: keep the directory, and stop \
-         all members of that cluster, or restore again with a new --initial-cluster-token"
+         run `etcdctl member remove` and `etcdctl member add --learner`, start it with an empty data directory, and \
+         promote it. If you have just restored this member, the cluster from before the restore still has a leader: keep \
+         the directory, and stop all members of that cluster, or restore again with a new --initial-cluster-token"
     )]
     DataLost,
     /// Not a failure: the process has to start again with a state snapshot that it received.

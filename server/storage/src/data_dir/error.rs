@@ -145,7 +145,8 @@ pub enum DataDirError {
     NoPermission { path: PathBuf },
     /// The process cannot enter a folder that would contain the path.
     #[error(
-        "cannot use {}: the user of this process may not enter {}; choose another folder with --data-dir",
+        "cannot use {}: the user of this process may not enter {}; if that directory holds the data, as after a restore \
+         by root, give it to this user with `chown -R`; otherwise choose another --data-dir",
         path.display(),
         above.display()
     )]

@@ -71,7 +71,7 @@ fn rolled_back_follower_exits_with_remedy() -> Outcome {
     cluster.respawn_with(follower, &[&on_old])?;
     let (code, log) = (cluster.wait_ended(follower, DEADLINE)?, cluster[follower].log());
     ensure!(code == DATA_LOST && log.contains("is an older copy"), "{code:?}: {log}");
-    ensure!(log.contains("etcdctl member remove"), "{log}");
+    ensure!(log.contains("etcdctl member remove") && log.contains("--learner"), "{log}");
     // The next start needs no leader to refuse the directory.
     cluster[leader].pause()?;
     // The verdict moves with `member`.
