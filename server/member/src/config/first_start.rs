@@ -107,7 +107,8 @@ pub(super) fn read(settings: &Settings, notices: &mut Vec<String>) -> (InitialCl
     let start_dir = settings.is_set("start-dir").then(|| settings.text("start-dir").into());
     let first_start = source.map(|source| FirstStart { source, advertised, is_new });
     let is_alone_by_default = !has_list(settings) && !names_others(settings);
-    let join = JoinConfig { mistakes: Vec::new(), urls, start_dir, first_start, is_alone_by_default };
+    let join =
+        JoinConfig { mistakes: Vec::new(), urls, start_dir, first_start, is_alone_by_default };
     (cluster, join)
 }
 

@@ -97,7 +97,9 @@ impl KeyMistake {
 pub fn prefix_warning(prefix: &str) -> Option<String> {
     let (cause, remedy) = match KeyMistake::of(prefix)? {
         KeyMistake::Wildcard => ("a prefix has no wildcards", "write only the start of the keys"),
-        KeyMistake::CarriageReturn => ("the prefix ends in a carriage return", "remove that character"),
+        KeyMistake::CarriageReturn => {
+            ("the prefix ends in a carriage return", "remove that character")
+        }
         KeyMistake::Quotes => {
             ("the quotes are part of the prefix", "write one pair of straight quotes")
         }

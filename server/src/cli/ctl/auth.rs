@@ -300,7 +300,8 @@ async fn grant(client: &Client, args: &PermissionArgs) -> Result<Done, Failure> 
     let [role, access, key, end @ ..] = &args.words[..] else { return Err(misuse()) };
     let access = Type::from_str_name(&name(access)?.to_uppercase()).ok_or_else(misuse)?;
     let (key, range_end) = permission_range(args, key, end.first())?;
-    let warning = permission_warning(&String::from_utf8_lossy(&key), &String::from_utf8_lossy(&range_end));
+    let warning =
+        permission_warning(&String::from_utf8_lossy(&key), &String::from_utf8_lossy(&range_end));
     let perm = Some(Permission { perm_type: access.into(), key, range_end });
     let request = pb::AuthRoleGrantPermissionRequest { name: name(role)?, perm };
     let line = format!("Role {} updated", request.name).into();
@@ -320,9 +321,10 @@ fn permission_warning(key: &str, range_end: &str) -> Option<String> {
         Some(KeyMistake::Quotes) => {
             ("the quotes are part of the key", "grant it without the quotes")
         }
-        Some(KeyMistake::CarriageReturn) => {
-            ("the key ends in a carriage return", "grant it from a script without Windows line endings")
-        }
+        Some(KeyMistake::CarriageReturn) => (
+            "the key ends in a carriage return",
+            "grant it from a script without Windows line endings",
+        ),
         None if is_like_prefix(key) && is_like_prefix(range_end) => {
             return Some(format!(
                 "the second key ends a range, so this permission covers every key from {key:?} up to {range_end:?}; if you \

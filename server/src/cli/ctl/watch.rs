@@ -149,7 +149,12 @@ impl<'a> Watch<'a> {
         let failover = &self.client.failover;
         if is_lost(&status) {
             failover.leave(&status);
-        } else if !failover.leaves_learner(endpoint, &status, &mut self.learners, failover.deadline()) {
+        } else if !failover.leaves_learner(
+            endpoint,
+            &status,
+            &mut self.learners,
+            failover.deadline(),
+        ) {
             return Err(refusal(endpoint, "watch", &status));
         }
         sleep(RETRY_INTERVAL).await;

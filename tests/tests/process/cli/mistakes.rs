@@ -106,9 +106,13 @@ fn revert_that_misses_its_keys_draws_a_warning() -> Outcome {
     let server = Server::start(&quorate())?;
     output(&server.url(), "ctl put cart/1 right")?;
     output(&server.url(), "ctl put cart/1 wrong")?;
-    for (prefix, is_missed) in
-        [("cart/*", true), ("cart/\r", true), ("\u{201c}cart/\u{201d}", true), ("cart/", false), ("shop/", false)]
-    {
+    for (prefix, is_missed) in [
+        ("cart/*", true),
+        ("cart/\r", true),
+        ("\u{201c}cart/\u{201d}", true),
+        ("cart/", false),
+        ("shop/", false),
+    ] {
         let ended = run(&server.url(), &format!("ctl revert --prefix {prefix} --to-revision 2"))?;
         ensure!(ended.code == Some(0), "{prefix}: {ended:?}");
         ensure!(ended.errors.contains("begin with exactly") == is_missed, "{prefix}: {ended:?}");
@@ -214,7 +218,8 @@ fn restore_without_a_list_of_members_draws_a_warning() -> Outcome {
     ];
     for (number, (url, list, is_warned)) in cases.into_iter().enumerate() {
         let flags = format!("--name=c --initial-advertise-peer-urls={url}{list}");
-        let line = format!("snapshot restore {folder}/saved.db --data-dir={folder}/{number} {flags}");
+        let line =
+            format!("snapshot restore {folder}/saved.db --data-dir={folder}/{number} {flags}");
         let ended = run(&server.url(), &line)?;
         ensure!(ended.code == Some(0) && !ended.out.contains("only member"), "{line}: {ended:?}");
         let warning = format!("c={url} is the only member");
