@@ -428,6 +428,11 @@ fn key_variable(key: &Encryption) -> EnvVar {
     EnvVar { name: KEY_VARIABLE.to_owned(), value: None, value_from }
 }
 
+/// Returns the name of the Secret with the credentials for a target.
+pub(super) fn credentials_secret(target: &Target) -> Option<&str> {
+    access(target).1
+}
+
 /// Returns the variables for the target, and the name of the Secret with the credentials.
 fn access(target: &Target) -> (Vec<EnvVar>, Option<&str>) {
     let mut env = Vec::new();

@@ -4,12 +4,12 @@
 //! [`CHECKS_TARGET_VARIABLE`], the Job succeeds if the target responds that the snapshot is missing.
 
 use kube::ResourceExt as _;
-use quorate_proto::jobs::CHECKS_TARGET_VARIABLE;
+use quorate_proto::jobs::{CHECKS_TARGET_VARIABLE, Fault};
 use serde_json::json;
 
 use super::draft::Draft;
 use crate::api::keys::{CHECKS_LABEL, SETTINGS};
-use crate::api::v1alpha1::{QuorateBackup, QuorateCluster, TargetCheck};
+use crate::api::v1alpha1::{QuorateBackup, QuorateCluster, Target, TargetCheck};
 use crate::backup::job;
 use crate::backup::observed::Run;
 use crate::backup::plan::Action;
@@ -31,8 +31,7 @@ pub(super) fn keep(draft: &mut Draft, cluster: &QuorateCluster, backups: &[&Quor
         return;
     }
     let check = advance(draft, cluster, backups.iter().copied().find(|it| has_ended(it)));
-    let problem = check.problem.as_ref().map(|it| format!("the target cannot be used: {it}"));
-    draft.health.fail("TargetFails", problem);
+    draft.health.fail("TargetFails", check.problem.clone());
     if !check.passed {
         draft.health.wait("CheckingTarget", "a Job checks the target");
     }
@@ -71,7 +70,9 @@ fn advance(
         return TargetCheck { passed: true, problem: None, ..old };
     }
     let Some(Run { job, outcome }) = current else {
-        return TargetCheck { problem: start(draft, cluster, &name).or(old.problem), ..old };
+        let refusal = start(draft, cluster, &name);
+        let problem = refusal.map(|refusal| describe(&schedule.spec.target, None, &refusal));
+        return TargetCheck { problem: problem.or(old.problem), ..old };
     };
     // The pod reports its end before the Job does, and may be gone afterwards.
     let passed = outcome.success.is_some() || outcome.end == Some(End::Complete);
@@ -80,14 +81,49 @@ fn advance(
     if passed || outcome.state.never_ends() || failure == Some(JobFailure::Disruption) {
         draft.plan.require(Action::delete(job));
     }
+    let message = outcome.message.as_deref();
+    let message = message.map(|details| describe(&schedule.spec.target, outcome.fault, details));
     let problem = match failure {
         _ if passed => None,
         Some(JobFailure::Disruption) => old.problem,
         // The obstacle of the pod explains more than the deadline.
-        Some(JobFailure::Deadline) => old.problem.or(outcome.message.clone()),
-        _ => outcome.message.clone().or(old.problem),
+        Some(JobFailure::Deadline) => old.problem.or(message),
+        _ => message.or(old.problem),
     };
     TargetCheck { passed, problem, ..old }
+}
+
+/// Words a problem of the check. `fault` is `None` if no pod has failed, for example because none could start.
+///
+/// The column of `kubectl get` keeps only about 50 characters of a long message, and a Job's error ends with its cause.
+/// So the cause and the remedy come first, and the `details` follow.
+fn describe(target: &Target, fault: Option<Fault>, details: &str) -> String {
+    let summary = match (fault, job::credentials_secret(target)) {
+        (Some(Fault::Denied), Some(secret)) => {
+            format!(
+                "access denied; check the Secret {secret} and the permissions of its credentials"
+            )
+        }
+        (Some(Fault::Denied), None) if target.volume_claim.is_some() => {
+            "access denied; check the file permissions in the PVC".to_owned()
+        }
+        (Some(Fault::Denied), None) => {
+            "access denied; check the workload identity, or set credentialsSecretRef".to_owned()
+        }
+        (Some(Fault::MissingTarget), _) => {
+            "the bucket does not exist; check spec.target".to_owned()
+        }
+        // A wrong region and an unreachable endpoint have no fault of their own.
+        (Some(Fault::Other), _) if target.s3.is_some() => {
+            "cannot read the bucket; check endpoint and region".to_owned()
+        }
+        _ => "the target cannot be used".to_owned(),
+    };
+    let outlook = match fault {
+        Some(_) => format!("; the operator repeats the check {RETRY_S} s after each failure"),
+        None => String::new(),
+    };
+    format!("{summary}: {details}{outlook}")
 }
 
 /// Creates the Job. Returns the refusal of a quota or a policy.

@@ -1,5 +1,6 @@
 //! Scripts for a status that describes the present.
 
+use quorate_proto::jobs::{Fault, Report};
 use serde_json::json;
 
 use super::{BACKUPS, CLUSTERS, SAVED, SCHEDULES, Site, assert_says, key};
@@ -33,6 +34,29 @@ async fn advice_about_a_key_names_the_secret() {
             assert_says(message, place);
             assert!(!message.to_string().contains("--"), "{message}");
         }
+    }
+}
+
+#[tokio::test]
+async fn column_keeps_the_cause_of_a_failed_check() {
+    let error = "error: cannot download s3://b/nightly-check.db: the response of the store";
+    for (fault, cause) in [
+        (Fault::Denied, "access denied; check the Secret s3"),
+        (Fault::MissingTarget, "the bucket does not exist; check spec.target"),
+        (Fault::Other, "cannot read the bucket; check endpoint and region"),
+    ] {
+        let site = Site::new(json!({"continuous": null})).await;
+        let [job] = site.kube.list("jobs").try_into().unwrap();
+        let name = job["metadata"]["name"].as_str().unwrap();
+        site.end(name, 1, &Report::failure(fault, error).encode()).await;
+        assert_says(&site.status()["message"], cause);
+
+        // Kubernetes deletes the failed Job, and the cause stays during the next check.
+        site.kube.delete("jobs", name);
+        site.settle().await;
+        assert_says(&site.status()["message"], cause);
+        assert_says(&site.message(), error);
+        assert_says(&site.message(), "repeats the check 60 s after each failure");
     }
 }
 
