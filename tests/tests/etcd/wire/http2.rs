@@ -34,8 +34,9 @@ const BEGIN_OF_3_MB: &[u8] = b"\0\0\x30\0\0\x0a";
 
 /// The stream of the first call on a connection.
 const STREAM: u32 = 1;
-const CANCELLED: &str = "RST_STREAM 8";
-/// At a deadline, etcd sends the status or resets the stream, whichever happens first. We always send the status, so the test
+/// The signs that etcd has cancelled a call. Rarely, the handler still reports that before the reset leaves.
+const CANCELLED: [&str; 2] = ["RST_STREAM 8", "grpc-status: 1"];
+/// At a deadline, etcd sends the status or cancels the call, whichever happens first. We always send the status, so the test
 /// repeats such a call at etcd until the status wins.
 const ATTEMPTS_MAX: usize = 100;
 
@@ -268,7 +269,7 @@ async fn record_all(
         let mut transcript = Transcript::new();
         for _ in 0..ATTEMPTS_MAX {
             transcript = record(server, &call).await.context(name)?;
-            if !(is_race && transcript.iter().any(|line| line == CANCELLED)) {
+            if !(is_race && transcript.iter().any(|line| CANCELLED.contains(&line.as_str()))) {
                 break;
             }
         }
