@@ -18,7 +18,7 @@
 //! - [`quorate_backup`]: snapshots and archives, restores, and the conversion of etcd's data. Needs no running member.
 //! - [`quorate_storage`]: the files of a member, and their recovery. Only this crate knows redb.
 //! - [`quorate_logic`]: Raft, keys, leases, users and watches, without I/O or a clock.
-//! - [`quorate_base`]: the calls that only Linux has, and text for people.
+//! - [`quorate_base`]: the calls that only Linux has, the memory limit of the process, and text for people.
 //!
 //! # The folders of this crate
 //!

@@ -1,8 +1,10 @@
 //! Stores, archives, restores and salvages backups, and converts etcd's data. [`quorate_storage::backup`] has the file
 //! format of a snapshot.
 //!
-//! This crate must not change a running member. A member uses it only at its start, to migrate and to recognize a restored
-//! data directory.
+//! This crate must not change a running member. The crate `member` does not use it. The binary calls it for commands, and
+//! before a member starts, to migrate and to recognize a restored data directory.
+//!
+//! To follow a snapshot through the code, begin with `commands::save` and `commands::restore`.
 //!
 //! - `restore` turns a backup into the data directory of a new member.
 //! - `quota_check` refuses a backup that exceeds the quota of the new member.

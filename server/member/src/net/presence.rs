@@ -14,8 +14,8 @@
 //! A connection usually empties its socket before any of its calls runs, so the usual write does not wait. Otherwise the
 //! wait is short and cannot deadlock, because it never depends on the client: it ends once the connection finds its
 //! socket empty or stops reading, and at the latest after [`CATCH_UP_BYTES_MAX`]. A waiting write holds its permit on the
-//! connection, so the bound on a connection's proposals covers it. It has no turn yet in the window that all
-//! connections share.
+//! connection, so the bound on a connection's proposals covers it. It does not count yet in the window of
+//! queued writes that all connections share (`runtime::handle::window`).
 //!
 //! If the connection has read a cancellation or its own end, the call is dropped before it runs again:
 //!

@@ -1,7 +1,7 @@
 //! `quorate ctl`: a client for Quorate and etcd that speaks the command line of `etcdctl`.
 //!
-//! This file lists the commands, and dispatches. Each command has a file with the struct of its flags. The commands share
-//! three more files, and the folder `common`:
+//! This file lists the commands, and dispatches. Each command has a struct of its flags, in the file of its subject: for
+//! example, `put` is in `kv`, and `lock` in `session`. The commands share three more files, and the folder `cli/common`:
 //!
 //! ```text
 //! options      the flags that every command takes, and their variables
