@@ -114,6 +114,7 @@ pub(crate) struct FailoverClient {
     connection: RefCell<Option<Connection>>,
     /// The position of the endpoint to try next.
     next: Cell<usize>,
+    has_warned_of_learner: Cell<bool>,
     /// Endpoints that are never dialed.
     untrusted: Vec<String>,
 }
@@ -124,6 +125,7 @@ impl FailoverClient {
             options,
             connection: RefCell::default(),
             next: Cell::default(),
+            has_warned_of_learner: Cell::default(),
             untrusted: Vec::new(),
         }
     }
@@ -221,6 +223,10 @@ impl FailoverClient {
         let may_repeat = is_first_refusal || (self.options.is_patient && has_time);
         if !(may_have_voter && may_repeat) {
             return false;
+        }
+        let waits_for_ever = !is_first_refusal && self.options.command_timeout == UNLIMITED;
+        if waits_for_ever && !self.has_warned_of_learner.replace(true) {
+            say(&format!("Warning: waiting until a voter answers ({endpoint} is a learner)"));
         }
         // A concurrent call may have moved on to a voter already.
         let is_connected =

@@ -369,7 +369,7 @@ fn tests_neither_sleep_nor_are_ignored() {
     let found = idle_tests(Tree::of_the_project());
     assert_none(
         &found,
-        "wait for the condition in a loop with a deadline; skip with a printed reason",
+        "wait for the condition with `quorate_harness::wait`; skip with a printed reason",
     );
 }
 

@@ -200,6 +200,22 @@ fn commands_move_on_from_a_learner() -> Outcome {
     let tool = Tool { path: quorate().path, endpoints: both.clone() };
     let watched = tool.run_until(&["ctl", "watch", "a", "--rev=1"], "", "PUT")?;
     ensure!(watched.out.contains("PUT"), "{watched:?}");
+
+    // While no voter answers, a lock waits without a time limit, and says why.
+    let unused = Ports::free()?;
+    let errors = voter.folder().join("errors");
+    let mut lock = std::process::Command::new(quorate().path)
+        .args(["ctl", "lock", "name", "true"])
+        .env("ETCDCTL_ENDPOINTS", format!("{},{}", learner.url(), unused.peer_url()))
+        .stderr(std::fs::File::create(&errors)?)
+        .spawn()?;
+    let warned = until("the lock warns", || {
+        Ok(std::fs::read_to_string(&errors)?.contains("waiting until a voter answers"))
+    });
+    lock.kill()?;
+    lock.wait()?;
+    warned?;
+
     until("the learner is promoted", || {
         Ok(run(&both, &format!("ctl member promote {id}"))?.code == Some(0))
     })
