@@ -65,6 +65,7 @@ pub(super) async fn find(
     match find_place(setup, config, peer_server, progress).await? {
         Some(listed) => {
             setup.cluster_id = listed.cluster_id;
+            setup.cluster_restored_from = listed.restored_from;
             setup.member = Member { id: listed.member.id, ..setup.member.clone() };
             // The log of the cluster adds all members.
             setup.initial_members.clear();

@@ -45,7 +45,7 @@ use quorate_member::runtime::handle::{Handle, Stop};
 use quorate_member::runtime::repair::RESTART;
 use quorate_member::runtime::{self, RunError, Running};
 use quorate_member::telemetry::Metrics;
-use quorate_storage::data_dir::{APPLY_LEVEL, DataDir, DataDirError, Identity, exit};
+use quorate_storage::data_dir::{APPLY_LEVEL, DataDir, DataDirError, exit};
 use quorate_storage::free_space::log_full_disks;
 use quorate_storage::os_fs::{OsFs, is_open_to_others};
 use quorate_storage::recovery::{Progress, RecoverError, Report, Setup};
@@ -187,8 +187,8 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     let quota_bytes =
         quota.as_ref().map(BackendQuotaReloader::quota_bytes).or(config.storage.quota_bytes);
     let options = options::options(config, &setup, recovered.wal.segment_bytes(), quota_bytes)?;
-    if let Some(snapshot) = recovered.data_dir.identity().and_then(Identity::restored_from) {
-        peers.require_snapshot(snapshot);
+    if let Some(identity) = recovered.data_dir.identity() {
+        peers.require_same_origin(identity);
     }
     let network = Arc::new(peers.clone());
     let received_states = options::state_storage(config, &recovered.data_dir);

@@ -94,6 +94,7 @@ pub(crate) fn setup(config: &Config, fs: SharedFs) -> io::Result<Setup> {
             initial_cluster: cluster.to_flag(),
             initial_cluster_token: cluster.token.clone(),
         },
+        cluster_restored_from: None,
         incarnation,
         wal: WalOptions {
             segments_max: storage.wals_max.map_or(0, saturating_usize),

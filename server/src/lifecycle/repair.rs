@@ -11,7 +11,7 @@ use quorate_member::runtime::repair::{
     self, Attempt, DonorSearch, End, Installation, Marker, RESTART, SearchStep,
 };
 use quorate_member::telemetry::status_reason;
-use quorate_storage::data_dir::{DataDir, Identity};
+use quorate_storage::data_dir::DataDir;
 use quorate_storage::recovery::{Progress, RecoverError, Recovered, Setup};
 use tokio::sync::oneshot;
 use tonic::Code;
@@ -115,8 +115,8 @@ impl Start<'_> {
         blocking(move || {
             let data_dir =
                 DataDir::open(setup.fs.clone(), &setup.data_dir, setup.wal_dir.as_deref())?;
-            if let Some(snapshot) = data_dir.identity().and_then(Identity::restored_from) {
-                peers.require_snapshot(snapshot);
+            if let Some(identity) = data_dir.identity() {
+                peers.require_same_origin(identity);
             }
             Ok(())
         })

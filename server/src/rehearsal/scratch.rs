@@ -164,6 +164,7 @@ impl ScratchStore {
             initial_members: Vec::new(),
             joining_members: Vec::new(),
             made_with: plan.setup.made_with.clone(),
+            cluster_restored_from: None,
             wal: WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() },
             cache_bytes: cache_bytes as usize,
             // No watcher reads the flushed rows.

@@ -326,6 +326,7 @@ impl Member {
             joining_members: initial.collect(),
             member,
             made_with: MadeWith::default(),
+            cluster_restored_from: None,
             incarnation: self.incarnation,
             wal: WalOptions {
                 segment_bytes: self.plan.store.segment_bytes,

@@ -134,15 +134,18 @@ impl Peers {
 
     /// Refuses a caller that was restored from another snapshot than this member.
     ///
-    /// Restored members begin with equal Raft logs, so Raft would take their keys for equal. A member that joined later
-    /// names no snapshot. Its Raft log begins after the restored state, so it replaces the whole state of a peer that
-    /// has only been restored.
+    /// Restored members begin with equal Raft logs, so Raft would take their keys for equal.
     ///
-    /// That does not hold for an initial member that was started empty instead of being restored. It names no snapshot
-    /// either, but may receive the restored state itself. As a leader, it then appends to a peer with another state.
+    /// The same holds for a member that was started empty instead of being restored, because it may receive a peer's
+    /// state before any entry follows the restore. Without a check, it could then lead a peer with another state, or
+    /// follow that peer. So a member that joins stores the description of the member whose list it uses, before its
+    /// first greeting. It exchanges states and entries only with peers that name the same snapshot, or none.
+    ///
+    /// A member names none if it has joined with release 0.8 on either side. If `member add` has added it, its Raft log
+    /// begins after the restored state, so it replaces the whole state of a peer that has only been restored.
     fn check_snapshot(&self, greeting: &Greeting) -> Result<(), Status> {
         let theirs = &greeting.restored_from;
-        match self.shared.restored_from.get() {
+        match self.restored_from() {
             Some(own) if !theirs.is_empty() && own != theirs => {
                 Err(Status::failed_precondition(format!(
                     "the members were restored from different snapshots: member {:x} from {theirs}, member {:x} from \

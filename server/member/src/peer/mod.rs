@@ -74,6 +74,7 @@ use identity::NewerUrls;
 use queue::Queue;
 use release::CallerGate;
 use renewals::Renewals;
+use restored::Origin;
 
 pub use admission::is_expulsion;
 pub use callers::Greetings;
@@ -106,8 +107,8 @@ struct Shared {
     /// Distinguishes this process from one on a copy of the data directory.
     process_id: u64,
     caller_gate: CallerGate,
-    /// Describes the snapshot from which the data directory was restored.
-    restored_from: OnceLock<String>,
+    /// Set if the cluster began with a restore.
+    origin: OnceLock<Origin>,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
     metrics: Arc<Metrics>,
     /// Signals that `peers` has a new member.
@@ -167,7 +168,7 @@ impl Peers {
             // The keys of a `RandomState` come from the system's random numbers. Peers take 0 for release 0.1.
             process_id: RandomState::new().hash_one(own.id).max(1),
             caller_gate: CallerGate::default(),
-            restored_from: OnceLock::new(),
+            origin: OnceLock::new(),
             peers: RwLock::default(),
             metrics,
             added: Notify::new(),
@@ -176,11 +177,6 @@ impl Peers {
             lineage: RwLock::default(),
         };
         Self { shared: Arc::new(shared) }
-    }
-
-    /// Refuses peers that were restored from another snapshot than `snapshot`. Call this before the member starts.
-    pub fn require_snapshot(&self, snapshot: &str) {
-        self.shared.restored_from.get_or_init(|| snapshot.to_owned());
     }
 
     /// Returns whether the cluster knows this member with other data.
@@ -247,7 +243,7 @@ impl Peers {
         let Shared { cluster_id, member_id, incarnation, process_id, .. } = *self.shared;
         Greeting {
             process_id,
-            restored_from: self.shared.restored_from.get().cloned().unwrap_or_default(),
+            restored_from: self.restored_from().unwrap_or_default().to_owned(),
             incarnation,
             cluster_id,
             from: member_id,

@@ -21,6 +21,7 @@
 use std::sync::atomic::Ordering;
 
 use quorate_proto::quoratepb::{Greeting, ListMembersReply};
+use quorate_storage::data_dir::Identity;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -37,9 +38,31 @@ const NOT_STARTED: u64 = 0;
 pub(super) const SHUNNED: &str = "this member was restored from a backup, and the peer has data from before that restore \
                                   and no leader; stop the peer, and restore it from the same backup or replace it";
 
+/// The restore with which a member's cluster began.
+pub(super) struct Origin {
+    /// Describes the snapshot.
+    snapshot: String,
+    /// Whether the restore wrote this member's data directory. Otherwise the member has joined with an empty one.
+    is_own: bool,
+}
+
 impl Peers {
+    /// Refuses peers that began with another snapshot than the data directory of `identity`. Call this before the member
+    /// starts.
+    pub fn require_same_origin(&self, identity: &Identity) {
+        if let Some(snapshot) = identity.cluster_restored_from() {
+            let is_own = identity.restored_from().is_some();
+            self.shared.origin.get_or_init(|| Origin { snapshot: snapshot.to_owned(), is_own });
+        }
+    }
+
+    /// Describes the snapshot with which the cluster began.
+    pub(super) fn restored_from(&self) -> Option<&str> {
+        self.shared.origin.get().map(|origin| origin.snapshot.as_str())
+    }
+
     fn is_restored(&self) -> bool {
-        self.shared.restored_from.get().is_some()
+        self.shared.origin.get().is_some_and(|origin| origin.is_own)
     }
 
     /// Returns whether `peer` may have been added to the cluster that a restore has replaced. Neither its word nor its

@@ -30,7 +30,7 @@ use quorate_logic::mvcc::{
 use quorate_logic::replica;
 use quorate_logic::state_machine::{ConfChange, ConfChangeKind, Member, Restored};
 
-use crate::data_dir::{DataDir, FIRST_LEVEL, Identity, MadeWith};
+use crate::data_dir::{DataDir, FIRST_LEVEL, Identity, JOINED_RESTORED, MadeWith};
 use crate::fs::SharedFs;
 use crate::index_file::{self, Increments, IndexFileReader, load_increments, load_newest};
 use crate::state::{self, OpenError, Opened, RowSum, StateStore, StoreOptions, check_count};
@@ -67,6 +67,8 @@ pub struct Setup {
     pub joining_members: Vec<Member>,
     /// The flags of this start. A new data directory stores them, for people who start it with others.
     pub made_with: MadeWith,
+    /// Describes the backup from which the cluster that this member joins was restored. A new data directory stores it.
+    pub cluster_restored_from: Option<String>,
     /// A random, secret number that identifies a new data directory and its log.
     pub incarnation: u64,
     pub wal: WalOptions,
@@ -287,12 +289,16 @@ fn create(setup: &Setup, data_dir: &mut DataDir) -> Result<(), RecoverError> {
 
 /// Returns the identity of a new data directory.
 pub fn identity(setup: &Setup) -> Identity {
+    let mut created_by = format!("quorate {}", env!("CARGO_PKG_VERSION"));
+    if let Some(backup) = &setup.cluster_restored_from {
+        created_by += &format!("{JOINED_RESTORED}{backup}");
+    }
     Identity {
         cluster_id: setup.cluster_id,
         member_id: setup.member.id,
         incarnation: setup.incarnation,
         name: setup.member.name.clone(),
-        created_by: format!("quorate {}", env!("CARGO_PKG_VERSION")),
+        created_by,
         made_with: Some(setup.made_with.clone()),
         survivor: None,
         level: FIRST_LEVEL,

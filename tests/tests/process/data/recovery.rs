@@ -44,6 +44,7 @@ fn setup(disk: &SimFs) -> Setup {
         joining_members: Vec::new(),
         member,
         made_with: MadeWith::default(),
+        cluster_restored_from: None,
         incarnation: 9,
         wal: WalOptions { segment_bytes: 8192, segments_max: 2 },
         cache_bytes: 1 << 20,

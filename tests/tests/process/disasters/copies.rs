@@ -9,6 +9,7 @@ use quorate_harness::load::{RetryingWriters, Session};
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::different::{restore, save};
 use quorate_harness::process::{Ports, Server};
+use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb as pb;
 
 use crate::cluster::membership::members_of;
@@ -16,6 +17,7 @@ use crate::{Outcome, quorate, runtime};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const DATA_LOST: Option<i32> = Some(24);
+const OTHER_SNAPSHOT: &str = "restored from different snapshots";
 
 /// Copies the data directory of a running member, as a volume snapshot does.
 pub(crate) fn copy(server: &Server, to: &Path) -> Outcome {
@@ -98,11 +100,50 @@ fn members_of_different_snapshots_refuse_each_other() -> Outcome {
     let mut cluster = Cluster::spawn_prepared(&quorate(), 3, &|member, data_dir, flags| {
         restore(&quorate(), &sources[member].0, data_dir, flags)
     })?;
-    (0..3).try_for_each(|member| cluster.wait_log(member, "restored from different snapshots"))?;
+    (0..3).try_for_each(|member| cluster.wait_log(member, OTHER_SNAPSHOT))?;
     cluster.wait_healthy(0)?;
     ensure!(put(&cluster[0], "later")? == 3);
     ensure!(cluster[2].get("/readyz")?.0 == 503);
     ensure!(!cluster[2].log().contains("connected to a peer"), "{}", cluster[2].log());
+    Ok(())
+}
+
+#[test]
+fn member_that_was_not_restored_serves_with_one_snapshot_only() -> Outcome {
+    let (values, empty) = (["first", "second"], 2);
+    let mut sources = Vec::new();
+    for value in values {
+        let source = Server::start(&quorate())?;
+        put(&source, value)?;
+        sources.push((save(&source)?, source));
+    }
+    let restore_or_skip = |member: usize, data_dir: &Path, flags: &[String]| {
+        let Some((snapshot, _)) = sources.get(member) else { return Ok(()) };
+        restore(&quorate(), snapshot, data_dir, flags)
+    };
+    let mut cluster = Cluster::spawn_prepared(&quorate(), 3, &restore_or_skip)?;
+    cluster.wait_healthy(empty)?;
+
+    // Either restored member may have answered first.
+    let range = pb::RangeRequest { key: "key".into(), ..pb::RangeRequest::default() };
+    let (read, _) = Session::open(&cluster[empty].url())?.range(range)?;
+    let value = &read.kvs.first().context("the restored key")?.value;
+    let chosen =
+        values.iter().position(|restored| restored == value).context("a restored value")?;
+    let refused = 1 - chosen;
+
+    // As the leader, the empty member would append to the refused member's log. A restart must not change that.
+    cluster.wait_log(empty, OTHER_SNAPSHOT)?;
+    cluster.terminate(empty)?;
+    let first_log_bytes = cluster[empty].log().len();
+    cluster.restart(empty)?;
+    cluster.move_leader_among(&[chosen, empty], empty)?;
+    ensure!(put(&cluster[empty], "later")? == 3);
+    until("the restarted member is refused", || {
+        Ok(cluster[empty].log()[first_log_bytes..].contains(OTHER_SNAPSHOT))
+    })?;
+    ensure!(cluster[refused].get("/readyz")?.0 == 503);
+    ensure!(!cluster[refused].log().contains("connected to a peer"), "{}", cluster[refused].log());
     Ok(())
 }
 
