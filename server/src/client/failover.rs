@@ -27,7 +27,7 @@ const UNTRUSTED: &str = "an advertised URL gets no password or token if it lacks
 /// the leader refuses before it proposes the change.
 const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
 /// A learner's refusal of most RPCs. The learner refuses before it does anything, so any request is safe to repeat.
-const NOT_FOR_LEARNER: &str = "etcdserver: rpc not supported for learner";
+pub(crate) const NOT_FOR_LEARNER: &str = "etcdserver: rpc not supported for learner";
 /// Stands for no time limit. [`Duration::MAX`] would be too long for an [`Instant`].
 pub(crate) const UNLIMITED: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 

@@ -20,7 +20,7 @@ pub(crate) use connection::{
 };
 pub(crate) use credentials::{Credentials, Login, NO_USER, token_header};
 pub(crate) use failover::{
-    CallError, CallFault, DialOptions, FailoverClient, RETRY_INTERVAL, UNLIMITED,
+    CallError, CallFault, DialOptions, FailoverClient, NOT_FOR_LEARNER, RETRY_INTERVAL, UNLIMITED,
 };
 pub(crate) use member::{
     CALL_TIMEOUT, HashReply, KeysHash, Member, TransferEvent, TransferFault, Unconfirmed, Watch,

@@ -18,6 +18,7 @@ use crate::cli::common::encode::Json;
 use crate::cli::common::failure::{Failure, warn};
 use crate::cli::common::flags::{ArgForms as _, CommandForms as _, Words, hex_id};
 use crate::cli::common::output::{self, Format, Reply, Table, Text, WITHOUT_FIELDS};
+use crate::client::NOT_FOR_LEARNER;
 
 /// Lists and changes the members of the cluster
 #[derive(Subcommand)]
@@ -263,7 +264,11 @@ pub(super) async fn move_leader(client: &Client, args: &Words) -> Result<(), Fai
     for endpoint in &client.options.dial.endpoints {
         let member = client.of_endpoint(endpoint);
         let call = async |member: Connection| member.maintenance().status(StatusRequest {}).await;
-        let status = member.call("status", call).await?;
+        let status = match member.call("status", call).await {
+            // A learner refuses the login of `--user`, and is never the leader.
+            Err(failure) if failure.is_caused_by(NOT_FOR_LEARNER) => continue,
+            status => status?,
+        };
         if status.header.is_none_or(|header| header.member_id != status.leader) {
             continue;
         }

@@ -196,6 +196,9 @@ fn commands_move_on_from_a_learner() -> Outcome {
     ensure!(output(&both, "ctl --user a:b get a")? == "a\n1\n");
     ensure!(output(&both, "ctl member list")?.lines().count() == 2);
     output(&both, "ctl lock name true")?;
+    let voter_id = output(&voter.url(), "ctl endpoint status")?;
+    let voter_id = voter_id.split(", ").nth(1).context("the status names the member")?;
+    output(&both, &format!("ctl --user a:b move-leader {voter_id}"))?;
     output(&both, &format!("snapshot save {}", voter.folder().join("saved.db").display()))?;
     let tool = Tool { path: quorate().path, endpoints: both.clone() };
     let watched = tool.run_until(&["ctl", "watch", "a", "--rev=1"], "", "PUT")?;
