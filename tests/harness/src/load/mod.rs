@@ -106,14 +106,12 @@ pub fn latencies() -> Histogram<u64> {
 
 /// Opens one connection.
 pub async fn connect(url: &str) -> anyhow::Result<Channel> {
-    let connected = connector(url)?.connect().await.map_err(anyhow::Error::msg);
-    connected.with_context(|| format!("cannot connect to {url}"))
+    dial(connector(url)?, url).await
 }
 
 /// Opens one connection, and never another. After its loss, all RPCs of the channel fail.
 pub async fn connect_once(url: &str) -> anyhow::Result<Channel> {
-    let connected = connector(url)?.dial_once().connect().await.map_err(anyhow::Error::msg);
-    connected.with_context(|| format!("cannot connect to {url}"))
+    dial(connector(url)?.dial_once(), url).await
 }
 
 /// As [`connect_once`], with windows that never slow a backup or a watch down.
@@ -123,7 +121,11 @@ pub async fn connect_wide(url: &str) -> anyhow::Result<Channel> {
             .initial_stream_window_size(WIDE_WINDOW_BYTES)
             .initial_connection_window_size(WIDE_WINDOW_BYTES)
     });
-    let connected = connector.dial_once().connect().await.map_err(anyhow::Error::msg);
+    dial(connector.dial_once(), url).await
+}
+
+async fn dial(connector: Connector, url: &str) -> anyhow::Result<Channel> {
+    let connected = connector.connect().await.map_err(anyhow::Error::msg);
     connected.with_context(|| format!("cannot connect to {url}"))
 }
 
