@@ -57,8 +57,8 @@ fn setup(pod: &Pod, cluster_id: u64) -> Setup {
             initial_cluster: String::new(),
             initial_cluster_token: String::new(),
         },
-        // The processes of checks have the random number 0, which no attempt has.
         cluster_restored_from: None,
+        // The processes of checks have the random number 0, which no attempt has.
         incarnation: u64::from(pod.random) + 1,
         wal: WAL,
         cache_bytes: MEMORY_BYTES,

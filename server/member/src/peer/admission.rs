@@ -141,8 +141,13 @@ impl Peers {
     /// follow that peer. So a member that joins stores the description of the member whose list it uses, before its
     /// first greeting. It exchanges states and entries only with peers that name the same snapshot, or none.
     ///
-    /// A member names none if it has joined with release 0.8 on either side. If `member add` has added it, its Raft log
-    /// begins after the restored state, so it replaces the whole state of a peer that has only been restored.
+    /// The check cannot cover a member that names no snapshot:
+    ///
+    /// - Release 0.8 neither stores the description when it joins, nor passes it on. That is safe for a member that
+    ///   `member add` has added: its Raft log begins after the restored state, so it replaces the whole state of a peer
+    ///   that has only been restored. It is not safe for an initial member.
+    /// - A cluster that began empty has no description. It refuses a restored member by its incarnation, but only if
+    ///   that member has run in the cluster before.
     fn check_snapshot(&self, greeting: &Greeting) -> Result<(), Status> {
         let theirs = &greeting.restored_from;
         match self.restored_from() {
