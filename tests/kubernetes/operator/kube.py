@@ -16,6 +16,9 @@ MANIFESTS = TOP / "operator" / "manifests"
 NAMESPACE = "quorate-tests"
 # This variable names the kubeconfig context. Helm reads it, and worker processes inherit it.
 CONTEXT = "HELM_KUBECONTEXT"
+# An unoptimized etcdctl needs 0.2 s of CPU time for a request with TLS. While pods start on a machine with two cores, a
+# pod gets as little as 4 % of a core, so the default limits of 2 s and 5 s would fail requests to a healthy cluster.
+ETCDCTL_TIMEOUTS = ["--dial-timeout=20s", "--command-timeout=20s"]
 namespaces = [NAMESPACE]
 
 
@@ -34,6 +37,11 @@ def run(*command, text=None, timeout=120):
 def kubectl(*arguments, text=None, timeout=120):
     place = ["--context", os.environ[CONTEXT], "--namespace", namespaces[-1]]
     return run("kubectl", *place, *arguments, text=text, timeout=timeout)
+
+
+def etcdctl_in(pod: str, *arguments: str) -> str:
+    """Runs etcdctl in a pod, for a check that does not depend on the latency."""
+    return kubectl("exec", pod, "--", "etcdctl", *ETCDCTL_TIMEOUTS, *arguments)
 
 
 @contextlib.contextmanager

@@ -5,7 +5,7 @@ import json
 import time
 
 import pki
-from kube import Failure, apply, check, get, kubectl, uids, until
+from kube import Failure, apply, check, etcdctl_in, get, kubectl, uids, until
 from plugin import quorate
 from security import AUTH, TLS, ctl, declare, manifest, refused
 
@@ -35,7 +35,7 @@ def reports(name, reason, **fields):
 
 
 def put(pod, key):
-    return kubectl("exec", pod, "--", "etcdctl", "put", key, "v")
+    return etcdctl_in(pod, "put", key, "v")
 
 
 def loaded(name):

@@ -18,6 +18,7 @@ from kube import (
     claims,
     cluster,
     conditions,
+    etcdctl_in,
     events,
     follow,
     get,
@@ -51,7 +52,7 @@ def declare(name, of, permissions):
 
 
 def ctl(name, *arguments):
-    return kubectl("exec", f"{name}-0", "--", "etcdctl", *arguments).strip()
+    return etcdctl_in(f"{name}-0", *arguments).strip()
 
 
 def refused(words, command, *arguments):
@@ -162,7 +163,7 @@ class SecurityScenarios:
         pki.write(pod, files)
         # The image has no `sleep`.
         with self.running(pod, ["/usr/local/bin/load", f"http://{name}:2379", "--pause-ms=1200000"], pod):
-            yield functools.partial(kubectl, "exec", pod, "--", "etcdctl", *options)
+            yield functools.partial(etcdctl_in, pod, *options)
         kubectl("delete", "secret", pod)
 
     def save(self, name):

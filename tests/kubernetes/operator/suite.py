@@ -72,8 +72,9 @@ from growth import GrowthScenarios  # noqa: E402
 from history import COMPRESS, HistoryScenarios, check_variable  # noqa: E402
 from jobs import JobScenarios  # noqa: E402
 from kube import (  # noqa: E402
-    CONTEXT, MANIFESTS, NAMESPACE, TOP, Failure, annotate, apply, check, claims, cluster, conditions, events, follow, get,
-    inside, iptables_for, is_ipv6, kubectl, patch, pods, ready, reported, rolled, run, uids, until,
+    CONTEXT, ETCDCTL_TIMEOUTS, MANIFESTS, NAMESPACE, TOP, Failure, annotate, apply, check, claims, cluster, conditions,
+    etcdctl_in, events, follow, get, inside, iptables_for, is_ipv6, kubectl, patch, pods, ready, reported, rolled, run,
+    uids, until,
 )
 from labels import LabelScenarios  # noqa: E402
 from laptop import LaptopScenarios  # noqa: E402
@@ -158,7 +159,7 @@ class Suite(
         """Runs etcdctl in a pod of its own, by TLS if there is a Secret."""
         pod = f"etcdctl-{time.monotonic_ns()}"
         files = ["--cacert=/tls/ca.crt", "--cert=/tls/tls.crt", "--key=/tls/tls.key"] if secret else []
-        self.pod(pod, ["/usr/local/bin/etcdctl", "--endpoints", f"{name}:2379", *files, *arguments], secret=secret)
+        self.pod(pod, ["/usr/local/bin/etcdctl", "--endpoints", f"{name}:2379", *ETCDCTL_TIMEOUTS, *files, *arguments], secret=secret)
         return self.result(pod, 110)
 
     @contextlib.contextmanager
@@ -206,9 +207,9 @@ class Suite(
         check(len(nodes) == min(3, count), f"three members run on {nodes}")
         check(self.etcdctl("demo", "put", "greeting", "hello", secret="demo-client") == "OK", "put failed")
         check(conditions("demo")["Secure"]["reason"] == "MutualTls", f"the cluster reports {conditions('demo')['Secure']}")
-        read = kubectl("exec", "demo-0", "--", "etcdctl", "get", "--prefix", "")
+        read = etcdctl_in("demo-0", "get", "--prefix", "")
         check(read.split() == ["greeting", "hello"], f"etcdctl in a member printed {read}")
-        check("https://demo-2." in kubectl("exec", "demo-0", "--", "etcdctl", "member", "list"), "peers use plaintext")
+        check("https://demo-2." in etcdctl_in("demo-0", "member", "list"), "peers use plaintext")
         told = [reason for reason, _ in events("demo")]
         check("AllMembersServe" in told, f"no Event says that the cluster is ready: {told}")
 
@@ -379,7 +380,7 @@ class Suite(
     def copy(self):
         """A copy in another namespace leaves the original alone and keeps its PVCs. Its status has the remedy."""
         other = f"{NAMESPACE}-copy"
-        ctl = lambda ordinal, *arguments: kubectl("exec", f"twin-{ordinal}", "--", "etcdctl", *arguments).split()
+        ctl = lambda ordinal, *arguments: etcdctl_in(f"twin-{ordinal}", *arguments).split()
         keys = lambda: [ctl(ordinal, "get", "--prefix", "twin/", "--keys-only") for ordinal in range(3)]
         with self.cluster("twin", config=FOR_LOAD), contextlib.ExitStack() as undo:
             ctl(0, "put", "twin/both", "yes")

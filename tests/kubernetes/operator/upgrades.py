@@ -28,6 +28,7 @@ from kube import (
     claims,
     cluster,
     conditions,
+    etcdctl_in,
     get,
     inside,
     kubectl,
@@ -247,7 +248,7 @@ def check_way_up(suite: Any, name: str) -> None:
     check("OldRelease" not in conditions(name), "the cluster still counts as old")
     check((claims(name), member_ids(name)) == before, "a member or a PVC was replaced")
     for pod in member_ids(name):
-        reply = kubectl("exec", pod, "--", "etcdctl", "get", "--prefix", "kept/", "--write-out=json")
+        reply = etcdctl_in(pod, "get", "--prefix", "kept/", "--write-out=json")
         check(json.loads(reply)["kvs"] == stored, f"{pod} has {reply}")
 
     patch(name, {"replicas": 2})
