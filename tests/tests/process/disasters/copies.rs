@@ -5,12 +5,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use prost::Message as _;
 use quorate_harness::load::{RetryingWriters, Session};
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::different::{restore, save};
 use quorate_harness::process::{Ports, Server};
 use quorate_harness::wait::until;
 use quorate_proto::etcdserverpb as pb;
+use quorate_proto::mvccpb::KeyValue;
 
 use crate::cluster::membership::members_of;
 use crate::{Outcome, quorate, runtime};
@@ -127,9 +129,9 @@ fn member_that_was_not_restored_serves_with_one_snapshot_only() -> Outcome {
     // Either restored member may have answered first.
     let range = pb::RangeRequest { key: "key".into(), ..pb::RangeRequest::default() };
     let (read, _) = Session::open(&cluster[empty].url())?.range(range)?;
-    let value = &read.kvs.first().context("the restored key")?.value;
+    let value = KeyValue::decode(read.kvs.first().context("the restored key")?.clone())?.value;
     let chosen =
-        values.iter().position(|restored| restored == value).context("a restored value")?;
+        values.iter().position(|restored| value == restored).context("a restored value")?;
     let refused = 1 - chosen;
 
     // As the leader, the empty member would append to the refused member's log. A restart must not change that.
