@@ -20,6 +20,7 @@ use tonic::transport::Channel;
 
 /// Writes keys, and checks that none is lost.
 #[derive(Parser, Clone)]
+#[command(args_override_self = true)]
 struct Args {
     /// URL of the cluster.
     endpoint: String,

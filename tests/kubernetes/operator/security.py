@@ -78,8 +78,13 @@ def reloaded(name, what, holds, *more_pods):
     """Waits like `until`. A changed annotation makes the kubelet update a pod's Secrets now, not within a minute."""
     names = [*pods(name), *more_pods]
 
+    # Each kubectl takes CPU time from the pods, so each value is written once.
+    @functools.cache
+    def nudge(period):
+        kubectl("annotate", "--overwrite", "pod", *names, f"reload={period}")
+
     def nudged():
-        kubectl("annotate", "--overwrite", "pod", *names, f"reload={int(time.time()) // 3}")
+        nudge(int(time.time()) // 3)
         return holds()
 
     return until(240, what, nudged)
@@ -133,7 +138,8 @@ class SecurityScenarios:
     def writes(self, name, secret=None, may_repeat=True, flags=()):
         """Writes until the block ends, by TLS if there is a Secret. Yields the name of the pod."""
         pod = f"load-{name}-{time.monotonic_ns()}"
-        target = [f"https://{name}:2379", "--secret=/tls"] if secret else [f"http://{name}:2379"]
+        # With TLS, each writer reconnects every second. The handshakes of four unoptimized writers would saturate the pod.
+        target = [f"https://{name}:2379", "--secret=/tls", "--writers=2"] if secret else [f"http://{name}:2379"]
         command = ["/usr/local/bin/load", *target, "--seconds=1200", "--pause-ms=100", f"--stop-key=load/{pod}", *flags]
         with self.running(pod, command, secret):
             yield pod
