@@ -65,7 +65,7 @@ pub(super) async fn find(
     match find_place(setup, config, peer_server, progress).await? {
         Some(listed) => {
             setup.cluster_id = listed.cluster_id;
-            setup.cluster_restored_from = listed.restored_from;
+            setup.creation.cluster_restored_from = listed.restored_from;
             setup.member = Member { id: listed.member.id, ..setup.member.clone() };
             // The log of the cluster adds all members.
             setup.initial_members.clear();
@@ -174,7 +174,7 @@ fn read(config: &Config, name: &str) -> Result<Option<String>, ServerError> {
 fn log_ignored_flags(setup: &Setup, identity: &Identity) {
     let flags = (setup.cluster_id, setup.member.id);
     if let Some(made_with) = &identity.made_with
-        && *made_with != setup.made_with
+        && *made_with != setup.creation.made_with
         && flags != (identity.cluster_id, identity.member_id)
     {
         tracing::warn!(

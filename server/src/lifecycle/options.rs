@@ -21,7 +21,7 @@ use quorate_storage::bulk_fs::BulkFs;
 use quorate_storage::data_dir::{DataDir, MadeWith};
 use quorate_storage::fs::SharedFs;
 use quorate_storage::index_file::INDEX_FILE_INTERVAL_BYTES;
-use quorate_storage::recovery::{Setup, Survival};
+use quorate_storage::recovery::{CreationFacts, Setup, Survival};
 use quorate_storage::state::Compression;
 use quorate_storage::wal::{ENTRY_DATA_BYTES_MAX, WalOptions};
 
@@ -90,11 +90,13 @@ pub(crate) fn setup(config: &Config, fs: SharedFs) -> io::Result<Setup> {
         member,
         initial_members,
         joining_members: Vec::new(),
-        made_with: MadeWith {
-            initial_cluster: cluster.to_flag(),
-            initial_cluster_token: cluster.token.clone(),
+        creation: CreationFacts {
+            made_with: MadeWith {
+                initial_cluster: cluster.to_flag(),
+                initial_cluster_token: cluster.token.clone(),
+            },
+            cluster_restored_from: None,
         },
-        cluster_restored_from: None,
         incarnation,
         wal: WalOptions {
             segments_max: storage.wals_max.map_or(0, saturating_usize),

@@ -163,8 +163,7 @@ impl ScratchStore {
             member: plan.setup.member.clone(),
             initial_members: Vec::new(),
             joining_members: Vec::new(),
-            made_with: plan.setup.made_with.clone(),
-            cluster_restored_from: None,
+            creation: plan.setup.creation.clone(),
             wal: WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() },
             cache_bytes: cache_bytes as usize,
             // No watcher reads the flushed rows.

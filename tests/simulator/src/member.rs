@@ -33,10 +33,10 @@ use quorate_member::runtime::{
 };
 use quorate_member::telemetry::Metrics;
 use quorate_proto::mvccpb::KeyValue;
-use quorate_storage::data_dir::{DataDir, MadeWith};
+use quorate_storage::data_dir::DataDir;
 use quorate_storage::flusher::{Activity as Flushing, Step};
 use quorate_storage::recovery::{
-    Progress, RecoverError, Recovered, Report, Setup, Survival, recover,
+    CreationFacts, Progress, RecoverError, Recovered, Report, Setup, Survival, recover,
 };
 use quorate_storage::state::Compression;
 use quorate_storage::wal::{WalError, WalOptions};
@@ -325,8 +325,7 @@ impl Member {
             initial_members: initial.next().into_iter().collect(),
             joining_members: initial.collect(),
             member,
-            made_with: MadeWith::default(),
-            cluster_restored_from: None,
+            creation: CreationFacts::default(),
             incarnation: self.incarnation,
             wal: WalOptions {
                 segment_bytes: self.plan.store.segment_bytes,

@@ -9,9 +9,8 @@ use quorate_logic::consensus::{Entry, EntryKind, HardState};
 use quorate_logic::mvcc::Limits;
 use quorate_logic::state_machine::Member;
 use quorate_proto::jobs::Report;
-use quorate_storage::data_dir::MadeWith;
 use quorate_storage::fs::SharedFs;
-use quorate_storage::recovery::{Setup, Survival};
+use quorate_storage::recovery::{CreationFacts, Setup, Survival};
 use quorate_storage::wal::{Wal, WalOptions};
 
 use super::OWNER;
@@ -53,11 +52,7 @@ fn setup(pod: &Pod, cluster_id: u64) -> Setup {
         initial_members: vec![member.clone()],
         member,
         joining_members: Vec::new(),
-        made_with: MadeWith {
-            initial_cluster: String::new(),
-            initial_cluster_token: String::new(),
-        },
-        cluster_restored_from: None,
+        creation: CreationFacts::default(),
         // The processes of checks have the random number 0, which no attempt has.
         incarnation: u64::from(pod.random) + 1,
         wal: WAL,

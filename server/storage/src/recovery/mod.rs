@@ -65,10 +65,7 @@ pub struct Setup {
     pub initial_members: Vec<Member>,
     /// Members of a new cluster that vote once they have joined and caught up.
     pub joining_members: Vec<Member>,
-    /// The flags of this start. A new data directory stores them, for people who start it with others.
-    pub made_with: MadeWith,
-    /// Describes the backup from which the cluster that this member joins was restored. A new data directory stores it.
-    pub cluster_restored_from: Option<String>,
+    pub creation: CreationFacts,
     /// A random, secret number that identifies a new data directory and its log.
     pub incarnation: u64,
     pub wal: WalOptions,
@@ -76,6 +73,15 @@ pub struct Setup {
     pub cache_bytes: usize,
     /// The limits of the key space.
     pub limits: Limits,
+}
+
+/// The facts of this start that a new data directory stores in its [`Identity`].
+#[derive(Clone, Debug, Default)]
+pub struct CreationFacts {
+    /// The flags of this start, for people who start the data directory with others.
+    pub made_with: MadeWith,
+    /// Describes the backup from which the cluster that this member joins was restored.
+    pub cluster_restored_from: Option<String>,
 }
 
 /// Whether the member starts again alone, after a majority of its cluster was lost.
@@ -290,7 +296,7 @@ fn create(setup: &Setup, data_dir: &mut DataDir) -> Result<(), RecoverError> {
 /// Returns the identity of a new data directory.
 pub fn identity(setup: &Setup) -> Identity {
     let mut created_by = format!("quorate {}", env!("CARGO_PKG_VERSION"));
-    if let Some(backup) = &setup.cluster_restored_from {
+    if let Some(backup) = &setup.creation.cluster_restored_from {
         created_by += &format!("{JOINED_RESTORED}{backup}");
     }
     Identity {
@@ -299,7 +305,7 @@ pub fn identity(setup: &Setup) -> Identity {
         incarnation: setup.incarnation,
         name: setup.member.name.clone(),
         created_by,
-        made_with: Some(setup.made_with.clone()),
+        made_with: Some(setup.creation.made_with.clone()),
         survivor: None,
         level: FIRST_LEVEL,
     }

@@ -21,9 +21,9 @@ use quorate_member::runtime::{
 use quorate_member::telemetry::Metrics;
 use quorate_proto::etcdserverpb::{InternalRaftRequest, LeaseGrantRequest};
 use quorate_simulator::fs::{DiskFault, SimFs};
-use quorate_storage::data_dir::{DataDir, MadeWith};
+use quorate_storage::data_dir::DataDir;
 use quorate_storage::recovery::{
-    Progress, RecoverError, Recovered, Report, Setup, Survival, recover,
+    CreationFacts, Progress, RecoverError, Recovered, Report, Setup, Survival, recover,
 };
 use quorate_storage::state::{Identity, Rewrite, RewriteProgress, StateStore, StoreOptions};
 use quorate_storage::wal::WalOptions;
@@ -43,8 +43,7 @@ fn setup(disk: &SimFs) -> Setup {
         initial_members: vec![member.clone()],
         joining_members: Vec::new(),
         member,
-        made_with: MadeWith::default(),
-        cluster_restored_from: None,
+        creation: CreationFacts::default(),
         incarnation: 9,
         wal: WalOptions { segment_bytes: 8192, segments_max: 2 },
         cache_bytes: 1 << 20,

@@ -248,7 +248,7 @@ impl RestoreAttempt {
             choice: job.choice.clone(),
             cluster_id: setup.cluster_id,
             name: setup.member.name.clone(),
-            made_with: setup.made_with.clone(),
+            made_with: setup.creation.made_with.clone(),
             bump_revision,
             min_revision,
             refuses_auth,
