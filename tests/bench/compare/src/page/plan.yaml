@@ -4,12 +4,12 @@ runs:
   kubernetes: { groups: [Kubernetes], members: 3 }
   kubernetes-installed: { groups: [Kubernetes], members: 3, is_installed: true }
   kubernetes-steady: { groups: [KubernetesSteady], members: 3, pairs_max: 2 }
-  kubernetes-syncs: { groups: [KubernetesSyncs], members: 3, pairs_max: 1 }
+  kubernetes-syncs: { groups: [KubernetesSyncs], members: 3, is_installed: true, pairs_max: 1 }
   kubernetes-tls: { groups: [Kubernetes], members: 3, has_tls: true, pairs_max: 1 }
   faults: { groups: [Faults], members: 3, pairs_max: 2 }
-  failover: { groups: [Failover], members: 3, pairs_max: 1 }
+  failover: { groups: [Failover], members: 3, is_installed: true, pairs_max: 1 }
   put: { groups: [Put], members: 3, pairs_max: 2 }
-  latency: { groups: [PutLatency], members: 3 }
+  latency: { groups: [PutLatency], members: 3, is_installed: true }
   get: { groups: [Get], members: 3, pairs_max: 2 }
   rate-leader-put: { groups: [BenchLeaderPut], members: 3, is_installed: true, pairs_max: 2 }
   rate-put: { groups: [BenchPut], members: 3, is_installed: true, pairs_max: 2 }
@@ -26,10 +26,10 @@ runs:
   rate-node-leases: { groups: [NodeLeases], members: 3, is_installed: true, pairs_max: 2 }
   greedy: { groups: [Greedy], members: 3, pairs_max: 2 }
   fan-out: { groups: [FanOut], members: 1, pairs_max: 2 }
-  million: { groups: [Memory, Recovery, Count], members: 1, pairs_max: 1 }
+  million: { groups: [Memory, Recovery, Count], members: 1, is_installed: true, pairs_max: 1 }
   written: { groups: [BytesWritten], members: 1, pairs_max: 1 }
   syncs: { groups: [Syncs], members: 1 }
-  objects: { groups: [List, Backup, Restore, CatchUp], members: 1 }
+  objects: { groups: [List, Backup, Restore, CatchUp], members: 1, is_installed: true }
   objects-4000: { groups: [Restore], members: 1, objects: 400000, object_bytes: 4000, pairs_max: 2 }
   archive: { groups: [Archive], members: 1, is_alone: true }
   1-gb: { groups: [Growth], members: 1, pairs_max: 1 }
