@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use quorate_logic::state_machine::Member;
 use quorate_member::config::{Config, host_of};
-use quorate_member::peer::{Listed, PeerServer, Search};
+use quorate_member::peer::{EMPTY_ORIGIN, Listed, PeerServer, Search};
 use quorate_storage::data_dir::{DataDir, Identity};
 use quorate_storage::recovery::{Progress, RecoverError, Setup, bump};
 
@@ -65,12 +65,13 @@ pub(super) async fn find(
     match find_place(setup, config, peer_server, progress).await? {
         Some(listed) => {
             setup.cluster_id = listed.cluster_id;
-            setup.creation.cluster_restored_from = listed.restored_from;
+            setup.creation.cluster_origin = listed.origin;
             setup.member = Member { id: listed.member.id, ..setup.member.clone() };
             // The log of the cluster adds all members.
             setup.initial_members.clear();
         }
         None => {
+            setup.creation.cluster_origin = Some(EMPTY_ORIGIN.to_owned());
             let own_id = setup.member.id;
             let (own, others) =
                 setup.initial_members.drain(..).partition(|member| member.id == own_id);

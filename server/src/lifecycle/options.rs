@@ -95,7 +95,7 @@ pub(crate) fn setup(config: &Config, fs: SharedFs) -> io::Result<Setup> {
                 initial_cluster: cluster.to_flag(),
                 initial_cluster_token: cluster.token.clone(),
             },
-            cluster_restored_from: None,
+            cluster_origin: None,
         },
         incarnation,
         wal: WalOptions {

@@ -8,6 +8,7 @@ use quorate_proto::quoratepb::Greeting;
 use tonic::{Code, Status};
 
 use super::identity::Unverified;
+use super::restored::is_snapshot;
 use super::{Peer, Peers, Shared, level, release};
 use crate::runtime::handle::{Handle, Stop};
 
@@ -127,7 +128,10 @@ impl Peers {
         self.check_snapshot(greeting)?;
         level::check(greeting.from, greeting.apply_level, handle.level().get())?;
         let known = self.shared.peers.read().get(&greeting.from).cloned();
-        known.or_else(|| self.add_guest(greeting.from, &greeting.peer_urls)).ok_or_else(|| {
+        // A leftover still becomes a guest, so that this member dials it and logs why it is no peer.
+        let peer = known.or_else(|| self.add_guest(greeting.from, &greeting.peer_urls));
+        self.check_empty_origin(greeting)?;
+        peer.ok_or_else(|| {
             Status::unavailable(format!("member {member_id:x} does not list the caller yet"))
         })
     }
@@ -139,28 +143,24 @@ impl Peers {
     /// The same holds for a member that was started empty instead of being restored, because it may receive a peer's
     /// state before any entry follows the restore. Without a check, it could then lead a peer with another state, or
     /// follow that peer. So a member that joins stores the description of the member whose list it uses, before its
-    /// first greeting. It exchanges states and entries only with peers that name the same snapshot, or none.
+    /// first greeting. It exchanges states and entries only with peers that name the same snapshot, or nothing.
     ///
-    /// The check cannot cover a member that names no snapshot:
-    ///
-    /// - Release 0.8 neither stores the description when it joins, nor passes it on. That is safe for a member that
-    ///   `member add` has added: its Raft log begins after the restored state, so it replaces the whole state of a peer
-    ///   that has only been restored. It is not safe for an initial member.
-    /// - A cluster that began empty has no description. It refuses a restored member by its incarnation, but only if
-    ///   that member has run in the cluster before.
+    /// [`Peers::check_empty_origin`] covers a cluster that began empty. No check covers a member that does not know how
+    /// its cluster began: one that release 0.8 has founded or joined, one that has joined by such a member's list, and
+    /// one that was migrated from a running etcd. Such a member refuses a restored member only by its incarnation, and
+    /// so only if the restored member has run in its cluster before.
     fn check_snapshot(&self, greeting: &Greeting) -> Result<(), Status> {
+        let own = self.origin();
         let theirs = &greeting.restored_from;
-        match self.restored_from() {
-            Some(own) if !theirs.is_empty() && own != theirs => {
-                Err(Status::failed_precondition(format!(
-                    "the members were restored from different snapshots: member {:x} from {theirs}, member {:x} from \
-                     {own}. If a majority has the right snapshot, remove the other members and add them again. \
-                     Otherwise move the data directories aside, and restore all members from one file",
-                    greeting.from, greeting.to
-                )))
-            }
-            _ => Ok(()),
+        if is_snapshot(own) && is_snapshot(theirs) && own != theirs {
+            return Err(Status::failed_precondition(format!(
+                "the members were restored from different snapshots: member {:x} from {theirs}, member {:x} from \
+                 {own}. If a majority has the right snapshot, remove the other members and add them again. \
+                 Otherwise move the data directories aside, and restore all members from one file",
+                greeting.from, greeting.to
+            )));
         }
+        Ok(())
     }
 }
 

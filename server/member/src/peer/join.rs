@@ -48,8 +48,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Listed {
     pub cluster_id: u64,
     pub member: Member,
-    /// Describes the snapshot from which the cluster was restored, if it was.
-    pub restored_from: Option<String>,
+    /// Describes the state with which the cluster began, if the member that sent the list knows it.
+    pub origin: Option<String>,
 }
 
 /// A member that must not join.
@@ -77,7 +77,7 @@ struct List {
     is_stalled: bool,
     process_id: u64,
     member_id: u64,
-    restored_from: Option<String>,
+    origin: Option<String>,
     /// The only member whose URL has an address of the asking member, if no member has that URL itself.
     resolved_id: Option<u64>,
 }
@@ -508,7 +508,7 @@ fn find(lists: &[List], own_urls: &[String]) -> Result<Result<Listed, JoinError>
         let Member { id, name, .. } = member;
         return Ok(Err(JoinError::DataLost { cluster_id, id, name, url }));
     }
-    Ok(Ok(Listed { cluster_id, member, restored_from: list.restored_from.clone() }))
+    Ok(Ok(Listed { cluster_id, member, origin: list.origin.clone() }))
 }
 
 /// Returns the newest list of each cluster, in the order of their IDs.
@@ -601,7 +601,7 @@ async fn ask((connector, channel): &(Connector, Channel)) -> Answer {
         is_stalled,
         process_id: reply.process_id,
         member_id: reply.member_id,
-        restored_from: Some(reply.restored_from).filter(|snapshot| !snapshot.is_empty()),
+        origin: Some(reply.origin).filter(|origin| !origin.is_empty()),
         resolved_id: None,
     })
 }

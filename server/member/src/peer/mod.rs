@@ -80,6 +80,7 @@ pub use admission::is_expulsion;
 pub use callers::Greetings;
 pub use identity::{ListedProcess, Unverified};
 pub use join::{JoinError, Listed, Search};
+pub use restored::EMPTY_ORIGIN;
 pub use security::PeerSecurity;
 pub use service::PeerServer;
 pub use state::{RetryPause, StateStorage, is_lack_of_space, is_write_error, offer};
@@ -107,7 +108,7 @@ struct Shared {
     /// Distinguishes this process from one on a copy of the data directory.
     process_id: u64,
     caller_gate: CallerGate,
-    /// Set if the cluster began with a restore.
+    /// Set if this member knows the state with which its cluster began.
     origin: OnceLock<Origin>,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
     metrics: Arc<Metrics>,
@@ -243,7 +244,7 @@ impl Peers {
         let Shared { cluster_id, member_id, incarnation, process_id, .. } = *self.shared;
         Greeting {
             process_id,
-            restored_from: self.restored_from().unwrap_or_default().to_owned(),
+            restored_from: self.origin().to_owned(),
             incarnation,
             cluster_id,
             from: member_id,

@@ -16,7 +16,12 @@
 //! A leftover that the restored list does not have never ends the member: it cannot become a part of the new cluster.
 //!
 //! No Raft message passes in either direction. The leftover refuses the restored member's greeting, and
-//! [`Peers::refuse_leftover`] refuses the leftover's. Questions and state snapshots need an accepted Raft stream.
+//! [`Peers::refuse_leftover`] refuses the leftover's. Questions and Raft's state snapshots need an accepted Raft stream.
+//!
+//! The old cluster may also list a member that has never run there, because the cluster's founder only asked that member
+//! whether it was new. No incarnation then shows the restore, and both Raft logs begin with the same indexes and terms,
+//! so Raft would take the empty store for the restored one. Therefore the founder of an empty cluster stores
+//! [`EMPTY_ORIGIN`] as its description, the members that join inherit it, and [`Peers::check_empty_origin`] compares it.
 
 use std::sync::atomic::Ordering;
 
@@ -38,27 +43,34 @@ const NOT_STARTED: u64 = 0;
 pub(super) const SHUNNED: &str = "this member was restored from a backup, and the peer has data from before that restore \
                                   and no leader; stop the peer, and restore it from the same backup or replace it";
 
-/// The restore with which a member's cluster began.
+/// Describes the state of a cluster that began without a restore. The description of a snapshot begins with its revision.
+pub const EMPTY_ORIGIN: &str = "an empty store";
+
+/// The state with which a member's cluster began.
 pub(super) struct Origin {
-    /// Describes the snapshot.
-    snapshot: String,
-    /// Whether the restore wrote this member's data directory. Otherwise the member has joined with an empty one.
+    /// Describes a snapshot, or is [`EMPTY_ORIGIN`].
+    description: String,
+    /// Whether a restore wrote this member's data directory. Otherwise the member has started with an empty one.
     is_own: bool,
 }
 
+/// Returns whether the description of a cluster's origin names a snapshot.
+pub(super) fn is_snapshot(origin: &str) -> bool {
+    !origin.is_empty() && origin != EMPTY_ORIGIN
+}
+
 impl Peers {
-    /// Refuses peers that began with another snapshot than the data directory of `identity`. Call this before the member
-    /// starts.
+    /// Refuses peers whose cluster began with another state than that of `identity`. Call this before the member starts.
     pub fn require_same_origin(&self, identity: &Identity) {
-        if let Some(snapshot) = identity.cluster_restored_from() {
+        if let Some(description) = identity.cluster_origin().map(str::to_owned) {
             let is_own = identity.restored_from().is_some();
-            self.shared.origin.get_or_init(|| Origin { snapshot: snapshot.to_owned(), is_own });
+            self.shared.origin.get_or_init(|| Origin { description, is_own });
         }
     }
 
-    /// Describes the snapshot with which the cluster began.
-    pub(super) fn restored_from(&self) -> Option<&str> {
-        self.shared.origin.get().map(|origin| origin.snapshot.as_str())
+    /// Describes the state with which the cluster began. The text is empty if this member does not know that state.
+    pub(super) fn origin(&self) -> &str {
+        self.shared.origin.get().map_or("", |origin| &origin.description)
     }
 
     fn is_restored(&self) -> bool {
@@ -107,6 +119,28 @@ impl Peers {
         false
     }
 
+    /// Refuses every call between a restored cluster and a cluster that began empty.
+    ///
+    /// These refusals make no member exit. A founder whose peers have never joined leads, but it serves no client, so the
+    /// restored members must go on.
+    ///
+    /// # Errors
+    /// The refusal for the caller, which tries again.
+    pub(super) fn check_empty_origin(&self, greeting: &Greeting) -> Result<(), Status> {
+        if self.origin() == EMPTY_ORIGIN && is_snapshot(&greeting.restored_from) {
+            return Err(Status::failed_precondition(format!(
+                "member {:x} has the data of a backup, but member {:x} belongs to a cluster that began empty with the \
+                 same --initial-cluster-token: stop the member whose data you do not want, move its data directory \
+                 aside, and restore or replace it",
+                greeting.from, greeting.to
+            )));
+        }
+        if is_snapshot(self.origin()) && greeting.restored_from == EMPTY_ORIGIN {
+            return Err(refuse_leftover_caller(greeting));
+        }
+        Ok(())
+    }
+
     /// Refuses a caller that is left over from the cluster that a restore has replaced.
     ///
     /// # Errors
@@ -131,12 +165,17 @@ impl Peers {
         if [NOT_STARTED, self.shared.incarnation].contains(&listed) {
             return Ok(());
         }
-        Err(Status::failed_precondition(format!(
-            "member {:x} was restored from a backup, and the caller belongs to the cluster from before that restore: \
-             stop the caller, and use a new --initial-cluster-token in each restore",
-            greeting.to
-        )))
+        Err(refuse_leftover_caller(greeting))
     }
+}
+
+/// Returns the refusal that a leftover gets from a member of the restored cluster.
+fn refuse_leftover_caller(greeting: &Greeting) -> Status {
+    Status::failed_precondition(format!(
+        "member {:x} was restored from a backup, and the caller belongs to the cluster from before that restore: stop \
+         the caller, and use a new --initial-cluster-token in each restore",
+        greeting.to
+    ))
 }
 
 /// Returns whether the member list has the member `id` with this incarnation.

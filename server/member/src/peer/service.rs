@@ -333,7 +333,7 @@ impl PeerRpc for Service {
             members: Some(convert::members_to(&handle.members())),
             applied_index: raft.applied_index.load(Ordering::Relaxed),
             has_leader: raft.leader_id.load(Ordering::Relaxed) != 0,
-            restored_from: peers.restored_from().unwrap_or_default().to_owned(),
+            origin: peers.origin().to_owned(),
         });
         super::rollback::write_voters(handle, reply.metadata_mut());
         if handle.status().log_sync.pending(Instant::now()) > SILENCE_MAX {

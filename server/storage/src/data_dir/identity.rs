@@ -18,8 +18,8 @@ const FORMAT_WITHOUT_FLAGS: u64 = 1;
 /// Precedes the description of the backup in [`Identity::created_by`]. The description has no field of its own, because
 /// release 0.1 would refuse an identity with an unknown field.
 pub const RESTORED_FROM: &str = ", restored from ";
-/// Stands in place of [`RESTORED_FROM`] if the member has joined a restored cluster with an empty data dir.
-pub(crate) const JOINED_RESTORED: &str = ", joined a cluster that began with ";
+/// Precedes [`Identity::cluster_origin`] in place of [`RESTORED_FROM`] if the member started with an empty data dir.
+pub(crate) const CLUSTER_BEGAN_WITH: &str = ", in a cluster that began with ";
 
 /// The owner of a data dir, and how it was created.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct Identity {
     pub incarnation: u64,
     /// The name that the member had at the creation. Only people read it.
     pub name: String,
-    /// The version that created the data dir, and the backup if the data dir or its cluster was restored.
+    /// The version that created the data dir, and the state with which its cluster began.
     pub created_by: String,
     /// The flags that determined the IDs. Only people read them. `None` in format 1.
     pub made_with: Option<MadeWith>,
@@ -121,10 +121,10 @@ impl Identity {
         self.created_by.split_once(RESTORED_FROM).map(|(_, backup)| backup)
     }
 
-    /// Describes the backup from which this data dir, or the cluster that it has joined, was restored.
-    pub fn cluster_restored_from(&self) -> Option<&str> {
-        let joined = self.created_by.split_once(JOINED_RESTORED).map(|(_, backup)| backup);
-        self.restored_from().or(joined)
+    /// Describes the state with which the member's cluster began, if that is known: a backup, or an empty store.
+    pub fn cluster_origin(&self) -> Option<&str> {
+        let origin = self.created_by.split_once(CLUSTER_BEGAN_WITH).map(|(_, origin)| origin);
+        self.restored_from().or(origin)
     }
 
     /// Returns the revision at which a restored member began. The restore has put it into the description.

@@ -36,8 +36,7 @@ use std::path::{Path, PathBuf};
 
 use self::creation::Purpose;
 pub use self::error::{DataDirError, exit};
-pub(crate) use self::identity::FORMAT;
-pub(crate) use self::identity::JOINED_RESTORED;
+pub(crate) use self::identity::{CLUSTER_BEGAN_WITH, FORMAT};
 pub use self::identity::{Identity, MadeWith, RESTORED_FROM, Survivor};
 pub use self::level::{APPLY_LEVEL, FIRST_LEVEL, Level, USERS_LEVEL};
 use super::fs::{OpenMode, SharedFs};

@@ -30,7 +30,7 @@ use quorate_logic::mvcc::{
 use quorate_logic::replica;
 use quorate_logic::state_machine::{ConfChange, ConfChangeKind, Member, Restored};
 
-use crate::data_dir::{DataDir, FIRST_LEVEL, Identity, JOINED_RESTORED, MadeWith};
+use crate::data_dir::{CLUSTER_BEGAN_WITH, DataDir, FIRST_LEVEL, Identity, MadeWith};
 use crate::fs::SharedFs;
 use crate::index_file::{self, Increments, IndexFileReader, load_increments, load_newest};
 use crate::state::{self, OpenError, Opened, RowSum, StateStore, StoreOptions, check_count};
@@ -80,8 +80,8 @@ pub struct Setup {
 pub struct CreationFacts {
     /// The flags of this start, for people who start the data directory with others.
     pub made_with: MadeWith,
-    /// Describes the backup from which the cluster that this member joins was restored.
-    pub cluster_restored_from: Option<String>,
+    /// See [`Identity::cluster_origin`]. A restore and a migration leave it `None`, and add their own description.
+    pub cluster_origin: Option<String>,
 }
 
 /// Whether the member starts again alone, after a majority of its cluster was lost.
@@ -296,8 +296,8 @@ fn create(setup: &Setup, data_dir: &mut DataDir) -> Result<(), RecoverError> {
 /// Returns the identity of a new data directory.
 pub fn identity(setup: &Setup) -> Identity {
     let mut created_by = format!("quorate {}", env!("CARGO_PKG_VERSION"));
-    if let Some(backup) = &setup.creation.cluster_restored_from {
-        created_by += &format!("{JOINED_RESTORED}{backup}");
+    if let Some(origin) = &setup.creation.cluster_origin {
+        created_by += &format!("{CLUSTER_BEGAN_WITH}{origin}");
     }
     Identity {
         cluster_id: setup.cluster_id,

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use quorate_harness::blocking::Client;
 use quorate_harness::process::Ports;
 use quorate_harness::process::cluster::Cluster;
@@ -114,6 +114,48 @@ fn restored_members_exit_once_the_old_cluster_has_elected_a_leader() -> Outcome 
         cluster.respawn_with(member, &[&flag])?;
     }
     check_old_cluster_prevails(&mut cluster)
+}
+
+#[test]
+fn restored_members_refuse_an_empty_cluster_that_they_never_joined() -> Outcome {
+    let (mut cluster, backup) = old_cluster(3)?;
+    let ids = (0..3).map(|member| Ok(cluster.status(member)?.header.unwrap_or_default().member_id));
+    let ids = ids.collect::<anyhow::Result<Vec<_>>>()?;
+    let founder = (0..3).min_by_key(|member| ids[*member]).context("a member")?;
+    let peers = cluster.others(founder);
+
+    // All start empty again. The founder listens on another port, so it hears that its peers are new, but they cannot join.
+    let unreachable = format!("--listen-peer-urls={}", Ports::free()?.peer_url());
+    for member in 0..3 {
+        cluster.kill(member)?;
+        std::fs::remove_dir_all(cluster[member].data_dir())?;
+    }
+    peers.iter().try_for_each(|peer| cluster.respawn(*peer))?;
+    cluster.respawn_with(founder, &[&unreachable])?;
+    cluster.wait_leader(founder)?;
+    (0..3).try_for_each(|member| cluster.kill(member))?;
+
+    cluster.respawn(founder)?;
+    for peer in &peers {
+        let flag = restore_beside(&cluster, *peer, &backup)?;
+        cluster.respawn_with(*peer, &[&flag])?;
+    }
+    for peer in &peers {
+        cluster.wait_log(*peer, "belongs to a cluster that began empty")?;
+        cluster.wait_healthy(*peer)?;
+    }
+    cluster.wait_log(founder, "belongs to the cluster from before that restore")?;
+    Client::open(&cluster[peers[0]].url())?.put("c", "3")?;
+    ensure!(values(&cluster, peers[1])? == "13");
+    ensure!(cluster[founder].get("/readyz")?.0 == 503);
+
+    // Once the skipped host is restored too, it is a member like the others.
+    cluster.kill(founder)?;
+    let flag = restore_beside(&cluster, founder, &backup)?;
+    cluster.respawn_with(founder, &[&flag])?;
+    cluster.wait_healthy(founder)?;
+    ensure!(values(&cluster, founder)? == "13");
+    Ok(())
 }
 
 fn check_old_cluster_prevails(cluster: &mut Cluster) -> Outcome {
