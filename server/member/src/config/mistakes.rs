@@ -117,6 +117,23 @@ impl Config {
         )
     }
 
+    /// Refuses to restore a member that has `--join`, as a host has that was added to its cluster later.
+    ///
+    /// A restore joins nothing. It would create a cluster of one, which accepts writes beside that of the other hosts.
+    pub fn check_restored_members(&self) -> Result<(), ConfigError> {
+        // Without `--join`, the member asks only the other initial members.
+        let has_join = self.cluster.members.len() == 1 && !self.join.urls.is_empty();
+        if !has_join {
+            return Ok(());
+        }
+        Err(ConfigError(format!(
+            "a restore creates a new cluster, so it cannot use --join (QUORATE_JOIN). Replace that setting by the same \
+             --initial-cluster (ETCD_INITIAL_CLUSTER) as on the other hosts, or by --initial-cluster={} for a cluster of \
+             one",
+            self.cluster.to_flag()
+        )))
+    }
+
     fn refuse(&self, mistakes: impl Iterator<Item = Mistake>) -> Result<(), ConfigError> {
         let explain = |Mistake { text, stake }| {
             let harm = match stake {

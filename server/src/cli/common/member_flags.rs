@@ -44,6 +44,15 @@ impl MemberFlags {
         }
     }
 
+    /// Returns the settings for a command that creates a cluster from a backup.
+    pub(crate) fn config_to_restore(&self) -> Result<Config, ConfigError> {
+        let config = self.config_of_stopped_member()?;
+        if start_checks::lacks_member(&config) {
+            config.check_restored_members()?;
+        }
+        Ok(config)
+    }
+
     /// Returns the settings together with their faults. No member may run with the result.
     pub(crate) fn config_despite_faults(&self) -> Result<(Config, Vec<String>), ConfigError> {
         config::load_despite_faults(&self.0, variables())

@@ -220,7 +220,7 @@ fn typed_data_dir(words: &[OsString]) -> Option<&OsStr> {
 
 /// Reads the member's settings for `quorate snapshot restore`, and calls [`announce`].
 pub(super) fn begin(args: &RestoreArgs) -> Result<Config, SnapshotError> {
-    let config = args.member.config_of_stopped_member();
+    let config = args.member.config_to_restore();
     let variable = std::env::var_os("ETCD_DATA_DIR");
     let typed = args.member.data_dir().or(variable.as_deref());
     announce(config.as_ref().ok(), typed)?;
@@ -294,7 +294,7 @@ pub(super) async fn resume(
             .map(drop);
     }
     let chosen = args.choose.as_deref();
-    let config = args.member.config_of_stopped_member().map_err(invalid)?;
+    let config = args.member.config_to_restore().map_err(invalid)?;
     let attempt = match job.signs.is_job() {
         true => begin_attempt(&config, vec!["resume".to_owned()], chosen.is_some()).await?,
         false => RestoreAttempt::default(),
@@ -347,7 +347,7 @@ pub(in crate::cli) async fn restore_with(
 
 /// Warns if a member that other hosts can reach was restored without a list of members.
 ///
-/// A host that has joined its cluster later has no such list in its settings. It would serve as a cluster of one, beside
+/// The first host of a cluster that has grown has no such list in its settings. It would serve as a cluster of one, beside
 /// the cluster that the other hosts restore.
 fn warn_if_alone(config: &Config) {
     let mut urls = config.cluster.members.iter().flat_map(|member| &member.peer_urls);

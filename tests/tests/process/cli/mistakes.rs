@@ -248,6 +248,21 @@ fn restore_without_a_list_of_members_draws_a_warning() -> Outcome {
 }
 
 #[test]
+fn restore_refuses_a_member_that_would_join() -> Outcome {
+    let server = Server::start(&quorate())?;
+    let folder = server.folder().display();
+    output(&server.url(), &format!("snapshot save {folder}/saved.db"))?;
+    let flags = "--name=d --initial-advertise-peer-urls=http://d.test:2380";
+    let restore = format!("snapshot restore {folder}/saved.db --data-dir={folder}/d {flags}");
+
+    let refused = run(&server.url(), &format!("{restore} --join=http://a.test:2380"))?;
+    let remedy = "--initial-cluster=d=http://d.test:2380";
+    ensure!(refused.code != Some(0) && refused.errors.contains(remedy), "{refused:?}");
+    output(&server.url(), &format!("{restore} {remedy}"))?;
+    Ok(())
+}
+
+#[test]
 fn folder_above_an_archive_names_the_archive() -> Outcome {
     let (mut it, bucket) = (Fixture::start(&quorate())?, Bucket::start()?);
     it.variables = bucket.variables();
