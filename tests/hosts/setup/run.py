@@ -272,6 +272,18 @@ def restore(site: Site) -> None:
     site.start_backups()
 
 
+def look_into_backup(site: Site) -> None:
+    """A copy on localhost serves the archived keys, and a write to the copy does not reach the cluster."""
+    host = site.hosts[MEMBERS["a"]]
+    shell = Shell(site.work / "new-shell.sh", host.launcher)
+    [block] = blocks("restore.md", "Look into a backup")
+    *start, read = block.splitlines()
+    shell.run("\n".join([*start, "export COPY_PID=$!"]))
+    shell.repeat(read, "blue")
+    shell.run("quorate ctl put shop/color green; kill $COPY_PID")
+    site.workstation.run(read, "blue")
+
+
 def add_member(site: Site) -> None:
     """A fourth member joins with TLS, becomes a voter, and has the keys."""
     shell = site.workstation
@@ -298,6 +310,7 @@ def main() -> None:
             check_application(site)
             expire_snapshots(site)
             restore(site)
+            look_into_backup(site)
             add_member(site)
         except (AssertionError, Failed):
             for host in site.hosts.values():

@@ -70,7 +70,7 @@ def stop(name: str) -> None:
 
 
 def main() -> None:
-    match [word for word in sys.argv[1:] if word not in ("--no-block", "--quiet")]:
+    match [word for word in sys.argv[1:] if word not in ("--no-block", "--quiet", "--since=-2min")]:
         case ["systemctl", "enable", "--now", *names] | ["systemctl", "start", *names]:
             for name in names:
                 start(name)

@@ -112,7 +112,8 @@ impl Peers {
                 peer = &*peer.label.read(),
                 "this member was restored from a backup, but the cluster from before that restore still has a leader; to \
                  replace that cluster, stop all its members, and start this member again. Keep this data directory if \
-                 clients have written to the restored cluster"
+                 clients have written to the restored cluster. If the peer's cluster is the restored one, and this member \
+                 has already run in it, move the member's previous data directory back instead"
             );
             handle.queue().stop(Stop::DataLost);
         }
