@@ -129,9 +129,9 @@ class GitOpsScenarios:
             until(90, "the operator is ready", lambda: operator_readiness() == ["True"])
             try:
                 shell("\n".join(line for line in notes.splitlines() if line.startswith("  ")))
-                ready("demo", seconds=10)
+                ready("trial", seconds=10)
             finally:
-                kubectl("delete", "qc", "demo", "--ignore-not-found")
+                kubectl("delete", "qc", "trial", "--ignore-not-found")
             kubectl("delete", "rolebinding", f"{namespace}:templated")
             until(90, "the operator without its rights is not ready", lambda: operator_readiness() == ["False"])
 

@@ -148,7 +148,8 @@ def follow_installation(reader: Reader, s3_url: str) -> None:
     rehearsal.write_text(adapted(rehearsal.read_text(), {"replicas: 3": "replicas: 1"}))
     words = reader.run_block("rehearsal.yaml").split()
     check("color" in words and "red" in words, f"the rehearsal lacks the key: {words}")
-    reader.run_block("delete qc restored")
+    # The restores below need the backup's record.
+    reader.run_block("delete qc/restored", {" qb/rehearsal": ""})
 
 
 def restore_from_archive(reader: Reader) -> None:
