@@ -127,9 +127,9 @@ impl Config {
             return Ok(());
         }
         Err(ConfigError(format!(
-            "a restore creates a new cluster, so it cannot use --join (QUORATE_JOIN). Replace that setting by the same \
-             --initial-cluster (ETCD_INITIAL_CLUSTER) as on the other hosts, or by --initial-cluster={} for a cluster of \
-             one",
+            "a restore creates a new cluster, so it cannot use --join (QUORATE_JOIN). Omit that setting and any \
+             --start-dir. Give the same --initial-cluster (ETCD_INITIAL_CLUSTER) as on the other hosts, or \
+             --initial-cluster={} for a cluster of one",
             self.cluster.to_flag()
         )))
     }

@@ -146,9 +146,9 @@ impl Peers {
     /// first greeting. It exchanges states and entries only with peers that name the same snapshot, or nothing.
     ///
     /// [`Peers::check_empty_origin`] covers a cluster that began empty. No check covers a member that does not know how
-    /// its cluster began: one that release 0.8 has founded or joined, one that has joined by such a member's list, and
-    /// one that was migrated from a running etcd. Such a member refuses a restored member only by its incarnation, and
-    /// so only if the restored member has run in its cluster before.
+    /// its cluster began: one that was created by release 0.8 or older, one that has joined by such a member's list,
+    /// and one that was migrated from a running etcd. Such a member refuses a restored member only by its incarnation,
+    /// and so only if the restored member has run in its cluster before.
     fn check_snapshot(&self, greeting: &Greeting) -> Result<(), Status> {
         let own = self.origin();
         let theirs = &greeting.restored_from;

@@ -123,7 +123,7 @@ impl Peers {
     /// Refuses every call between a restored cluster and a cluster that began empty.
     ///
     /// These refusals make no member exit. A founder whose peers have never joined leads, but it serves no client, so the
-    /// restored members must go on.
+    /// restored members must go on. If a peer does join that founder, both clusters can serve, and only the logs tell.
     ///
     /// # Errors
     /// The refusal for the caller, which tries again.
